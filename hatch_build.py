@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,10 @@ class CompiledCore(BuildHookInterface):  # type: ignore[type-arg]
         if version != "editable":
             build_data["force_include"] |= {str(path): str(FOLDER / path.name) for path in built}
         build_data.update(pure_python=False, infer_tag=True)
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        """See hatchling. Called when the wheel is written: uploads take all that is beside it."""
+        shutil.rmtree(Path(self.directory) / "core", ignore_errors=True)
 
     def _compile(self, *, in_place: bool) -> list[Path]:
         modules = [Extension(f"rpcfw.core.{path.stem}", [str(path)]) for path in sorted(FOLDER.glob("*.c"))]

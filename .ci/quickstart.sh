@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The quickstart as its reader meets it: the files and the replies shown in docs/quickstart.md, an empty folder, and
-# the wheel. Under 60 s from `pip install` to the first reply.
+# Follows docs/quickstart.md in an empty folder with a built wheel: the page's files have to print what the page says, and
+# it may take at most 60 s from `pip install` to the first reply.
 #
 #   .ci/quickstart.sh dist/rpcfw-0.1.0-py3-none-any.whl
 #
@@ -27,7 +27,7 @@ cd "$folder"
 fail() {
     echo "quickstart: $1" >&2
     if [ -s server.log ]; then
-        echo "--- the server said" >&2
+        echo "--- output of the server" >&2
         cat server.log >&2
     fi
     exit 1
@@ -66,7 +66,7 @@ rpcfw run app.py >server.log 2>&1 &
 server=$!
 until grep -q serving server.log; do
     kill -0 "$server" 2>/dev/null || fail "'rpcfw run app.py' ended before it was serving"
-    [ $(($(date +%s%N) - start)) -lt ${LIMIT_S}000000000 ] || fail "'rpcfw run app.py' said nothing of serving"
+    [ $(($(date +%s%N) - start)) -lt ${LIMIT_S}000000000 ] || fail "'rpcfw run app.py' did not report that it serves"
     sleep 0.05
 done
 
@@ -85,4 +85,4 @@ server=
 
 printf 'quickstart: %d.%d s from pip install to the first reply (limit %d s)\n' \
     $((took_ms / 1000)) $((took_ms % 1000 / 100)) $LIMIT_S
-[ $took_ms -lt ${LIMIT_S}000 ] || fail "that is too long"
+[ $took_ms -lt ${LIMIT_S}000 ] || fail "this took too long"

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# What tests and the benchmark start or compile for themselves, privately: `servers.sh` for the tests
-# (etcd, redis-server, dnsmasq, prometheus, PostgreSQL, MariaDB, node, systemd-analyze), `servers.sh benchmark` for the broker of nats-py and gcc,
-# which the limit in C needs.
-# Says what is missing; as root on Debian, installs it without starting it as a service of the system.
+# Checks for the programs that tests and the benchmark start themselves: `servers.sh` for the tests (etcd, redis-server,
+# dnsmasq, prometheus, PostgreSQL, MariaDB, node, systemd-analyze), `servers.sh benchmark` for the broker of nats-py and for
+# gcc, which compiles the limit in C.
+# As root on Debian, it installs missing ones without starting them as system services. Elsewhere it names them.
 set -euo pipefail
 
 who=${1:-tests}

@@ -1,4 +1,5 @@
-"""The benchmark: rpcfw, its peers and the limits in one run, as ratios.
+"""The benchmark: measures rpcfw, other frameworks and the limits of the machine in one run, and compares them by
+ratios.
 
     python -m benchmarks [--quick] [--only get_order,echo] [--subjects rpcfw,grpc.aio] [--json FILE] [--compare OLD]
 
@@ -42,7 +43,7 @@ def _arguments() -> argparse.Namespace:
         help="grpc.aio,TLS,...: names, or what follows the comma in them, or ours, peer; limits and rpcfw always run",
     )
     parser.add_argument(
-        "--rounds", type=int, metavar="N", help=f"{_ROUNDS} unless given; {_QUICK_ROUNDS} with --quick"
+        "--rounds", type=int, metavar="N", help=f"default: {_ROUNDS}, with --quick {_QUICK_ROUNDS}"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the results go")
     parser.add_argument(
@@ -110,7 +111,7 @@ def _terminated(number: int, frame: object) -> NoReturn:
 
 
 def main() -> int:
-    """The command line; returns the exit code."""
+    """Run the command line. Returns the exit code."""
     arguments = _arguments()
     if arguments.list:
         _list()
@@ -124,7 +125,7 @@ def main() -> int:
     if old is not None and new is not None:
         return _compare(old, new)
     signal.signal(signal.SIGTERM, _terminated)
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have had it ignored
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have set it to be ignored
     try:
         results = _measure(arguments)
     except KeyboardInterrupt:

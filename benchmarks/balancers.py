@@ -1,8 +1,8 @@
-"""Balancers beside each other: five servers, one of them slow, simulated in virtual time.
+"""Comparing balancers: five servers, one of them slow, simulated in virtual time.
 
-Clients arrive by chance (open loop: they do not wait for each other), each with a balancer and statistics of its own;
-servers have a number of workers and a queue. The same seed gives the same arrivals and service times to every policy,
-and the same table each time.
+Clients arrive at random and do not wait for each other (open loop). Each has a balancer and statistics of its own.
+Servers have a number of workers and a queue. All policies get the same arrivals and service times from the seed, so the
+table is the same each time.
 
     python -m benchmarks.balancers [--calls 20000] [--slow 10] [--seed 1] [--json FILE] [--cost]
 """
@@ -68,15 +68,15 @@ POLICIES: dict[str, Make] = {
 
 @dataclasses.dataclass(frozen=True)
 class Setting:
-    """What is simulated. Times in seconds.
+    """The simulated servers and clients. Times are in seconds.
 
     Attributes:
-        servers: how many; the last one is slow.
-        slow: so many times longer a call takes there.
-        workers: calls that one server works on at once.
-        service_s: what a call takes on the average at a fast server, without waiting; exponential.
-        calls_per_s: by all clients together.
-        heartbeat_s: how old the load that servers report can be.
+        servers: number of servers; the last one is slow.
+        slow: factor by which calls take longer there.
+        workers: number of calls that a server handles at a time.
+        service_s: mean duration of a call at a fast server, without waiting; exponentially distributed.
+        calls_per_s: of all clients together.
+        heartbeat_s: maximum age of the load that servers report.
     """
 
     servers: int = 5
@@ -92,7 +92,7 @@ class Setting:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Result:
-    """How it went: each server's share of calls, the slow one's last, and latencies in milliseconds."""
+    """The result: each server's share of calls, the slow one last, and latencies in milliseconds."""
 
     policy: str
     shares: list[float]
@@ -204,7 +204,7 @@ def simulate(policy: str, make: Make, setting: Setting) -> Result:
 
 
 def cost_us(make: Make, nodes: int) -> float:
-    """What one pick takes, in microseconds: the best of five rounds, with the running loop as the clock."""
+    """The time of one pick in microseconds: the best of five rounds, with the running loop as the clock."""
 
     async def measure() -> float:
         loop = asyncio.get_running_loop()
@@ -222,7 +222,7 @@ def cost_us(make: Make, nodes: int) -> float:
 
 
 def table(results: list[Result]) -> str:
-    """The results, aligned."""
+    """Format the results as an aligned table."""
     lines = [f"{'policy':<18}{'fast servers':>20}{'slow server':>13}{'p50':>10}{'p99':>11}"]
     for result in results:
         *fast, slow = result.shares

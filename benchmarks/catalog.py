@@ -1,11 +1,11 @@
-"""Which subjects there are. Those of `benchmarks.peers` are found by their files, since each needs its own packages."""
+"""The list of subjects. Those in `benchmarks.peers` are found by their files, since each needs packages of its own."""
 
 from __future__ import annotations
 
 import dataclasses
 import enum
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.subject import load
@@ -16,7 +16,7 @@ _NAME = re.compile(r'^    name(?:: [^=]+)? = "(.+)"', re.MULTILINE)
 
 
 class Kind(enum.StrEnum):
-    """What a subject is there for."""
+    """The role of a subject."""
 
     LIMIT = "limit"
     OURS = "ours"
@@ -25,17 +25,19 @@ class Kind(enum.StrEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """A subject that may be measured.
+    """A subject that can be measured.
 
     Attributes:
-        module: below `benchmarks`, as `benchmarks.subject.load` takes it.
-        kind: see there.
-        name: as the tables have it.
+        module: its name below `benchmarks`, for `benchmarks.subject.load`.
+        kind: its role.
+        name: as shown in tables.
+        environment: variables that its processes need.
     """
 
     module: str
     kind: Kind
     name: str
+    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 _LIMITS = (
@@ -50,6 +52,8 @@ _LIMITS = (
 )
 _OURS = (
     "ours.orders:rpcfw",
+    "ours.orders:plain",
+    "ours.orders:waiting",
     "ours.orders:structs",
     "ours.orders:models",
     "ours.orders:dicts",
@@ -69,10 +73,13 @@ _OURS = (
 )
 
 
+_ENVIRONMENTS = {"ours.orders:plain": {"RPCFW_CORE": "plain"}}
+
+
 def entries() -> list[Entry]:
-    """All of them: limits, rpcfw, then the peers by name."""
+    """All subjects: limits, rpcfw, then other frameworks by name."""
     found = [
-        Entry(module, kind, load(module).name)
+        Entry(module, kind, load(module).name, _ENVIRONMENTS.get(module, {}))
         for kind, modules in ((Kind.LIMIT, _LIMITS), (Kind.OURS, _OURS))
         for module in modules
     ]
@@ -85,9 +92,10 @@ def entries() -> list[Entry]:
 
 
 def chosen(among: Sequence[Entry], names: Sequence[str]) -> list[Entry]:
-    """Those with one of these names, or with it after the comma, or of that kind; limits and plain rpcfw always.
+    """Select subjects by name, by the part of the name after the comma, or by kind. Limits and plain rpcfw are always
+    included.
 
-    Raises ValueError for a name that none has.
+    Raises ValueError for an unknown name.
     """
     for name in names:
         if not any(_called(entry, name) for entry in among):

@@ -1,4 +1,4 @@
-"""Fresh interpreters: how long an import takes, how soon a new server answers, how much memory it has then."""
+"""Measuring fresh interpreters: the time of an import, the time until a new server answers, and its memory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ print((time.perf_counter() - started) * 1e3)
 
 
 def import_ms(module: str) -> float:
-    """Milliseconds that ``import module`` takes in a fresh interpreter, its compiled files being there; a median."""
+    """Median time of ``import module`` in a fresh interpreter, in milliseconds. Compiled files exist already."""
     command = [sys.executable, "-c", _IMPORT.format(module=module)]
     found = [
         float(subprocess.run(command, check=True, capture_output=True, text=True, env=_environment()).stdout)
@@ -34,13 +34,16 @@ def import_ms(module: str) -> float:
 
 
 def _environment() -> dict[str, str]:
-    """This process's, but for what keeps compiled files from being written: they are there on any machine in use."""
+    """The environment of this process, without variables that prevent writing compiled files."""
     return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
 
 @contextlib.contextmanager
 def started(arguments: Sequence[str]) -> Iterator[tuple[str, int]]:
-    """A server in a fresh interpreter, which says ``... at URL ...`` when it serves: the URL, and its process id."""
+    """Start a server in a fresh interpreter, which prints ``... at URL ...`` when it serves.
+
+    Returns the URL and its process id.
+    """
     server = subprocess.Popen(
         [sys.executable, *arguments], stdout=subprocess.PIPE, text=True, env=_environment()
     )
@@ -61,14 +64,14 @@ def cold_start(
     server: Sequence[str],
     caller: Callable[[str], contextlib.AbstractContextManager[Callable[[], object]]],
 ) -> Sample:
-    """The figures of one library.
+    """Measure one library.
 
     Args:
-        module: what is imported.
-        server: arguments of the interpreter that serves.
-        caller: opens a connection to a URL and gives a call over it.
+        module: the module to import.
+        server: arguments for the interpreter that serves.
+        caller: opens a connection to a URL and returns a function that makes a call.
     """
-    import_time_ms = import_ms(module)  # before the server, whose modules are compiled then
+    import_time_ms = import_ms(module)  # first, as it compiles the modules for the server
     began = time.perf_counter()
     with started(server) as (url, pid), caller(url) as call:
         call()

@@ -1,6 +1,6 @@
-"""What got slower between two runs, by the ratio to the limit in each run's own rounds, never by absolute figures.
+"""Comparing two runs by their ratios to the limits, not by absolute figures.
 
-So the two runs may be of two machines, or of one that was busier the second time.
+So the runs may come from two machines, or from one that was busier the second time.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from benchmarks.results import Cell, Results, metric, spread
 from benchmarks.tables import Table
 
 _TOLERANCE = 0.05
-"""Smaller changes are not named, however still the machine was."""
+"""Smaller changes are not reported, however quiet the machine was."""
 _UNKNOWN = 0.3
-"""Nor smaller ones than this where a run has one round, which says nothing of how far rounds are apart."""
+"""The same for runs with one round, where the noise is unknown."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Change:
-    """A cell of both runs.
+    """A result that both runs have.
 
     Attributes:
-        subject, what: which.
+        subject, what: what was measured.
         old, new: the ratios to the limit.
-        better: by which part the new one is better; negative where it is worse.
-        noise: by which part it may differ with nothing changed: the spreads of the rounds of both runs together.
+        better: the relative improvement; negative if it got worse.
+        noise: the relative difference to expect without a change: the spreads of the rounds of both runs together.
     """
 
     subject: str
@@ -39,17 +39,17 @@ class Change:
 
     @property
     def slower(self) -> bool:
-        """By more than the noise."""
+        """Whether it got worse by more than the noise."""
         return self.better < -self.noise
 
     @property
     def faster(self) -> bool:
-        """By more than the noise."""
+        """Whether it got better by more than the noise."""
         return self.better > self.noise
 
 
 def changes(old: Results, new: Results) -> list[Change]:
-    """Of all that rpcfw did in both runs, the worst first."""
+    """All results of rpcfw that both runs have, the worst change first."""
     found = []
     for cell in new.cells:
         before = old.cell(cell.workload, cell.depth, cell.subject)
@@ -76,7 +76,7 @@ def _change(old: Results, before: Cell, new: Results, after: Cell) -> Change | N
 
 
 def _ratios(results: Results, cell: Cell) -> list[float]:
-    """To the limit; where a workload has none, its figure is a ratio itself."""
+    """The ratios to the limit. Without a limit, the figure is a ratio itself."""
     reference = results.reference(cell)
     if reference is cell:
         return []
@@ -89,7 +89,7 @@ def _ratios(results: Results, cell: Cell) -> list[float]:
 
 
 def table(found: list[Change]) -> Table:
-    """What changed by more than the noise, or that nothing did."""
+    """Format the changes that exceed the noise."""
     rows = [
         [
             f"{change.subject}: {change.what}",

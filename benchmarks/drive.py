@@ -1,4 +1,6 @@
-"""Loops that make calls and time them: so many in flight, for coroutines and for threads, or so many a second."""
+"""Loops that make calls and measure them: with a constant number in flight, for coroutines and threads, or at a
+constant rate.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,11 @@ from benchmarks.subject import WARM_UP, Sample, server_cpu_s
 MAX_LATENCIES = 10_000
 WARM_UP_S = float(os.environ.get(WARM_UP, "0.15"))
 MAX_OUTSTANDING = 1_500
-"""Of an open loop: what is due beyond it waits for its turn, and its latency counts from when it was due."""
+"""The most calls in progress in an open loop. Further ones wait, and their latency counts from when they were due."""
 
 
 class Meter:
-    """Time, and processor time of both sides, from when it is made."""
+    """Measures time, and the processor time of both sides, from its creation."""
 
     def __init__(self) -> None:
         self._server, self._client = server_cpu_s(), time.process_time()
@@ -31,25 +33,26 @@ class Meter:
         return time.perf_counter() - self._started
 
     def sample(self, count: int) -> Sample:
-        """What was done until now."""
+        """The result so far."""
         elapsed, client = self.elapsed_s, time.process_time() - self._client
         return Sample(count, elapsed, client_cpu_s=client, server_cpu_s=server_cpu_s() - self._server)
 
 
 async def keep_in_flight(call: Callable[[], Awaitable[object]], in_flight: int, seconds: float) -> Sample:
-    """Make a call again as soon as one is answered, so that there are always so many in progress."""
+    """Keep a constant number of calls in progress."""
     return await keep_each_in_flight([call] * in_flight, seconds)
 
 
 async def keep_each_in_flight(calls: Iterable[Callable[[], Awaitable[object]]], seconds: float) -> Sample:
-    """A task for each of these, that makes it again and again."""
+    """Make each of these calls again and again, in a task of its own."""
     calls = list(calls)
     await _round(calls, WARM_UP_S, None)
     latencies: list[float] = []
     meter = Meter()
     count = await _round(calls, seconds, latencies if len(calls) == 1 else None)
     sample = meter.sample(count)
-    if not latencies:  # timed apart from the counting, which the clock would slow down
+    # latencies are measured separately, because reading the clock would slow down the counting
+    if not latencies:
         await _round(calls, seconds / 4, latencies)
     sample.latencies_us = thinned(latencies)
     return sample
@@ -83,7 +86,7 @@ async def _round(
 
 
 def keep_threads_busy(calls: Iterable[Callable[[], object]], seconds: float) -> Sample:
-    """The same for blocking calls: a thread for each of these."""
+    """The same for blocking calls, with a thread for each."""
     calls = list(calls)
     _threads(calls, WARM_UP_S)
     meter = Meter()
@@ -126,7 +129,7 @@ def _threads(calls: list[Callable[[], object]], seconds: float) -> list[float]:
 
 
 async def drain(open_stream: Callable[[], AsyncIterable[object]], expected: int, seconds: float) -> Sample:
-    """Read streams to their end, one after the other; counts items. Raises RuntimeError when one is short."""
+    """Read streams to their end, one after the other, and count the items. Raises RuntimeError if one is too short."""
     await _read(open_stream, expected)
     count, meter = 0, Meter()
     while meter.elapsed_s < seconds:
@@ -144,7 +147,7 @@ async def _read(open_stream: Callable[[], AsyncIterable[object]], expected: int)
 
 
 async def fill(send: Callable[[], Awaitable[int]], expected: int, seconds: float) -> Sample:
-    """Send streams, one after the other; `send` returns how many the server received."""
+    """Send streams, one after the other. `send` returns the number of items that the server received."""
     await _sent(send, expected)
     count, meter = 0, Meter()
     while meter.elapsed_s < seconds:
@@ -161,13 +164,13 @@ async def _sent(send: Callable[[], Awaitable[int]], expected: int) -> int:
 
 @dataclasses.dataclass
 class Offered:
-    """What came of calls that were offered at a rate.
+    """The result of an open loop.
 
     Attributes:
-        elapsed_s: from the first until the last was over.
-        latencies_us: of those that were answered, from when each was due.
-        refused_us: of those that failed, likewise.
-        failures: how they failed, by name, and how often.
+        elapsed_s: from the first call until the last one ended.
+        latencies_us: of successful calls, from when each was due.
+        refused_us: the same of failed calls.
+        failures: number of failures by name.
     """
 
     elapsed_s: float = 0.0
@@ -182,10 +185,11 @@ async def offer(
     seconds: float,
     failure_name: Callable[[Exception], str] = lambda error: type(error).__name__,
 ) -> Offered:
-    """Begin so many calls a second, evenly, whether or not the earlier ones are answered (an open loop).
+    """Start this number of calls per second at regular intervals, whether or not earlier ones have been answered (an
+    open loop).
 
-    Latencies count from when a call was due, not from when it was sent, so that a stall counts for all whom it kept
-    waiting. The loop is never left to sleep, whose wake-up would count as latency.
+    Latencies count from when a call was due, so that a stall counts for all calls that it delayed. The loop never
+    sleeps, because waking up would add to the latency.
     """
     clock, found, outstanding = time.perf_counter, Offered(), set[asyncio.Task[None]]()
     loop, began, total = asyncio.get_running_loop(), clock(), round(rate * seconds)
@@ -216,10 +220,10 @@ async def offer(
 
 
 async def keep_offering(call: Callable[[], Awaitable[object]], rate: float, seconds: float) -> Sample:
-    """The same as a sample. Raises RuntimeError when calls fail.
+    """Run an open loop as one sample. Raises RuntimeError if calls fail.
 
-    The collector looks after every 10,000 new objects and not after every 700: each call of an open loop is a task, and
-    to look through thousands of them again and again is what would be measured.
+    The garbage collector runs after every 10,000 new objects instead of 700. Each call of an open loop is a task, and
+    repeated collections among thousands of tasks would dominate the measurement.
     """
     usual = gc.get_threshold()
     gc.freeze()
@@ -238,7 +242,7 @@ async def keep_offering(call: Callable[[], Awaitable[object]], rate: float, seco
 
 
 def thinned(latencies: list[float]) -> list[float]:
-    """At most `MAX_LATENCIES` of them, evenly chosen from the sorted list, ends included."""
+    """At most `MAX_LATENCIES` values, evenly selected from the sorted list, with the first and the last."""
     ordered = sorted(latencies)
     if len(ordered) <= MAX_LATENCIES:
         return [round(latency, 2) for latency in ordered]

@@ -1,6 +1,6 @@
-"""The plots of docs/benchmarks.md, drawn from a results file: SVG, and PNG for where SVG is not shown.
+"""The plots of docs/benchmarks.md, drawn from a results file: SVG, and PNG for readers without SVG.
 
-There is no background, and every colour reads on white as on black.
+The background is transparent, and all colours are readable on white and on black.
 
     python -m benchmarks.figures FILE.json FOLDER
 """
@@ -38,11 +38,11 @@ _STYLE = {
     "svg.hashsalt": "rpcfw",  # so that the same results give the same file
 }
 _VARIANT = 0.55
-"""Opacity of rpcfw in other than its usual configuration."""
+"""Opacity of rpcfw in other configurations than the default."""
 _WIDTH, _ROW, _EDGE = 8.0, 0.27, 0.95
-"""Inches: of a figure, of a bar, of what is above and below the bars."""
+"""In inches: the width of a figure, the height of a bar, and the space above and below the bars."""
 _BEYOND = 2.0
-"""A limit so many times as high as all that is not one is left to the table, or the bars would be too short to read."""
+"""A limit that is higher than all other values by this factor is left out, since it would make their bars too short."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ PAYLOADS = [
 
 
 def draw(results: Results, folder: Path) -> list[Path]:
-    """Draw all that the results have figures for; returns the files."""
+    """Draw all plots for which there are results. Returns the files."""
     pyplot = importlib.import_module("matplotlib.pyplot")
     pyplot.switch_backend("agg")
     written: list[Path] = []
@@ -103,7 +103,7 @@ def draw(results: Results, folder: Path) -> list[Path]:
 
 
 def shown(results: Results, panel: Panel) -> tuple[list[Cell], list[Cell]]:
-    """The cells of a panel, the best first, and the limits that are beyond the picture."""
+    """The results in a panel, the best first, and the limits that are left out."""
     judge = metric(panel.workload, panel.depth)
     cells = sorted(
         results.cells_of(panel.workload, panel.depth), key=judge.median, reverse=judge.higher_is_better

@@ -1,4 +1,4 @@
-"""Connections opened by the thousand, used once and left idle, to see what the server's memory grows by."""
+"""Opening thousands of connections, using each once and leaving them idle, to measure the memory of the server."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol
 from benchmarks.subject import SERVER_PID, Sample, resident_bytes
 
 _WARM_UP = 50
-"""Connections that are opened and closed first, for what a server makes once."""
+"""Number of connections that are opened and closed first, so that one-time allocations do not count."""
 _AT_A_TIME = 100
 _SETTLE_S = 0.3
 _DIAL_S = 30.0
@@ -24,7 +24,10 @@ class Caller(Protocol):
 
 
 async def open_idle(port: int, connections: int, caller: Callable[[], asyncio.Protocol]) -> Sample:
-    """Open so many, each with a `Caller`, and look at the server's memory. Raises TimeoutError for one that hangs."""
+    """Open connections, each with a `Caller`, and measure the server's memory.
+
+    Raises TimeoutError if one does not answer.
+    """
     loop, pid = asyncio.get_running_loop(), int(os.environ[SERVER_PID])
     started = loop.time()
     for transport in await _open(port, _WARM_UP, caller):

@@ -1,11 +1,11 @@
-"""How many of the processor's instructions a call takes on each side, counted by valgrind.
+"""Counting the processor instructions of a call on each side, with valgrind.
 
-They hardly depend on what else the machine does, unlike any clock, and include what C code does, unlike `steps`. What
-the system does for the process is not among them.
+Unlike times, they hardly depend on other programs. Unlike `steps`, they include C code. Work of the operating system is
+not included.
 
     python -m benchmarks.instructions [--nodes 1] [--calls 3200] [--sampled SHARE] [CHECKOUT ...]
 
-Each checkout needs a `.venv`. In brackets stands how many times as many the first one takes.
+Each checkout needs a `.venv`. The number in brackets is the ratio of the first checkout to this one.
 """
 
 from __future__ import annotations
@@ -26,22 +26,23 @@ IN_FLIGHT = 64
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null")
 _PATIENCE = (
+    ("rpcfw.connection.client_requests", "QUIET_S"),
     ("rpcfw.connection.call_path", "QUIET_S"),
     ("rpcfw.connection.client", "QUIET_S"),
     ("rpcfw.connection.client", "_QUIET_S"),
     ("rpcfw.balancer.power_of_two", "_SAME_S"),
     ("rpcfw.cluster.silence", "_PUNCTUAL_S"),
 )
-"""Calls take another way where a turn of the loop lasts longer than this, as it does under valgrind."""
+"""If a turn of the loop lasts longer than this, calls take another path. Under valgrind it always would."""
 
 
 class Side:
-    """A process that serves, or calls.
+    """A process that serves or calls.
 
     Args:
         tree: the checkout.
         role: what it does, with arguments.
-        counted: its instructions are counted from `count` on.
+        counted: whether its instructions are counted, from `count` on.
     """
 
     def __init__(self, tree: Path, *role: str, counted: bool) -> None:
@@ -65,27 +66,27 @@ class Side:
         return line
 
     def tell(self, word: str = "") -> str:
-        """Have it go on, and wait until it has."""
+        """Send a word, and wait until the process has acted on it."""
         assert self.process.stdin is not None
         self.process.stdin.write(word + "\n")
         self.process.stdin.flush()
         return self._hear()
 
     def count(self, switch: str) -> None:
-        """Begin to count, ``on``, or end, ``off``."""
+        """Start or stop counting, by ``on`` or ``off``."""
         if self._counted:
             control = ("callgrind_control", f"--instr={switch}", str(self.process.pid))
             subprocess.run(control, check=True, capture_output=True)
 
     def end(self) -> int:
-        """End it. Returns what was counted."""
+        """End the process. Returns the number of instructions."""
         _, told = self.process.communicate()
         found = _COLLECTED.search(told or "")
         return int(found[1]) if found is not None else 0
 
 
 def measure(tree: Path, counted: str, nodes: int, calls: int, sampled: str) -> float:
-    """Instructions a call on one side, ``server`` or ``client``."""
+    """Instructions per call on one side, ``server`` or ``client``."""
     servers = [
         Side(tree, "serve", sampled, counted=counted == "server" and not number) for number in range(nodes)
     ]
@@ -145,9 +146,8 @@ async def _call(sampled: str, calls: str, *urls: str) -> None:
 
         await call(20 * IN_FLIGHT)
         print("ready", flush=True)
-        await asyncio.to_thread(
-            sys.stdin.readline
-        )  # a client that does not run forgives its nodes a while, call by call
+        # a client that is not always running tolerates slow nodes for a while
+        await asyncio.to_thread(sys.stdin.readline)
         await call(int(calls))
         print("done", flush=True)
         sys.stdin.read()
@@ -178,7 +178,7 @@ def main() -> None:
     )
     chosen = parser.parse_args()
     calls = max(chosen.calls // IN_FLIGHT, 1) * IN_FLIGHT
-    # with several servers, the one that is counted is the slowest, and gets hardly any calls
+    # With several servers, the counted one is the slowest, and would get hardly any calls.
     sides = ("client", "server") if chosen.nodes == 1 else ("client",)
     print(f"| checkout | {' | '.join(sides)} |\n| --- |{' --: |' * len(sides)}")
     first: dict[str, float] = {}

@@ -1,4 +1,4 @@
-"""On what it was measured."""
+"""Describing the machine and the software."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import os
 import platform
 import re
 from pathlib import Path
+
+from rpcfw import core
 
 _PACKAGES = ("rpcfw", "uvloop", "msgspec", "msgpack", "pydantic", "orjson")
 
@@ -26,8 +28,9 @@ def described() -> dict[str, str | int]:
 
 
 def versions() -> dict[str, str]:
-    """Of what rpcfw is made of; each peer tells its own."""
-    return {package: importlib.metadata.version(package) for package in _PACKAGES}
+    """Versions of rpcfw's dependencies. Other frameworks report their own."""
+    found = {package: importlib.metadata.version(package) for package in _PACKAGES}
+    return {**found, "rpcfw": f"{found['rpcfw']} with the {core.FORM} core"}
 
 
 def _first(pattern: str, path: str) -> str:

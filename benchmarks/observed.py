@@ -1,7 +1,7 @@
-"""What it costs that somebody looks: the plain call without observers, with metrics, with traces, in turns.
+"""The cost of observers: the plain call without any, with metrics, and with traces, measured alternately.
 
-Each row is a server and a client process of its own, each on a core, 64 calls in flight. The rounds alternate, and a
-ratio is taken within a round.
+Each row has a server and a client process, each on its own core, with 64 calls in flight. Ratios are computed within a
+round.
 
     python -m benchmarks.observed [--rounds 7] [--seconds 1.0] [NAME ...]
 """
@@ -23,7 +23,7 @@ IN_FLIGHT = 64
 
 
 def measure(names: list[str], rounds: int, seconds: float) -> dict[str, list[Sample]]:
-    """The samples of each subject, one a round."""
+    """The samples of each subject, one per round."""
     samples: dict[str, list[Sample]] = {name: [] for name in names}
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))

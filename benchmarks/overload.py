@@ -1,10 +1,10 @@
-"""Overload: what comes of calls when a server is offered up to three times what it can do.
+"""Overload: how calls fare when a server gets up to three times as many as it can handle.
 
     python -m benchmarks.overload [--seconds S] [--json]
 
-The server computes some 300 microseconds for each call, on its loop. A closed loop finds its capacity; then calls are
-made at given rates whether earlier ones have been answered or not (open loop), and each is timed from the moment at
-which it was due. The client repeats nothing, so that what the server does is what is seen.
+Each call costs the server about 300 microseconds of computing on its event loop. A closed loop measures its capacity.
+Then calls are made at fixed rates whether earlier ones have been answered or not (open loop), and latency counts from
+when each was due. The client does not retry, so the results show the server alone.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ WORK_S = 300e-6
 IN_FLIGHT = 8
 """Calls in progress while the capacity is measured."""
 RATES = (0.5, 0.9, 1.5, 3.0)
-"""Offered, as shares of the capacity."""
+"""The rates to offer, relative to the capacity."""
 TIMEOUT_S = 1.0
 _TICK_S = 0.001
-"""Calls that have become due are made so often."""
+"""Interval at which calls that have become due are started."""
 _SETTLING_S = 0.5
-"""From the start of a load on, not counted."""
+"""Seconds at the start of a load that are not counted."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,7 +56,7 @@ SETTINGS = {
     "AdaptiveLimit()": Setting(lambda: [AdaptiveLimit()]),
     "max_running=50": Setting(max_running=50),
 }
-"""As an ordinary user would protect a server, with the defaults; by what tables call it."""
+"""Protections with their defaults, by their names in tables."""
 
 
 @rpcfw.service("bench.Search")
@@ -69,7 +69,7 @@ class Search(Protocol):
 
 
 class Engine(Search):
-    """Computes so many rounds for each call."""
+    """Computes a number of rounds for each call."""
 
     def __init__(self, rounds: int) -> None:
         self._rounds = rounds
@@ -85,7 +85,7 @@ class Engine(Search):
 
     @classmethod
     def rounds(cls) -> int:
-        """How many take `WORK_S` of processor time here."""
+        """The number of rounds that take `WORK_S` of processor time on this machine."""
         engine, took_s = cls(1000), []
         for _ in range(20):
             started = time.process_time()
@@ -96,17 +96,18 @@ class Engine(Search):
 
 @dataclasses.dataclass
 class Outcome:
-    """What came of a load.
+    """The result of a load.
 
     Attributes:
-        offered_per_s: calls made,
-        good_per_s: those that were answered,
-        refused_per_s: refused with RESOURCE_EXHAUSTED,
-        failed_per_s: or failed otherwise, mostly by their deadline.
-        latencies_us: of the answered, from when each was due; an even selection of at most 10,000.
-        refusals_us: the same of the refused.
-        server_bytes: what the server has resident at the end.
-        server_share: of a core, that the server had; well below 1 under overload, others were at work on it.
+        offered_per_s: calls made per second.
+        good_per_s: successful calls.
+        refused_per_s: calls refused with RESOURCE_EXHAUSTED.
+        failed_per_s: calls that failed otherwise, mostly by their deadline.
+        latencies_us: of successful calls, from when each was due; an even selection of at most 10,000.
+        refusals_us: the same of refused calls.
+        server_bytes: resident memory of the server at the end.
+        server_share: the share of a core that the server got. If it is well below 1 under overload, other programs were
+            busy.
     """
 
     offered_per_s: float
@@ -124,7 +125,7 @@ async def _serve(setting: str, rounds: int) -> None:
     gc.collect()
     gc.freeze()
     chosen = SETTINGS[setting]
-    # without the watchdog, since a loop that is late is what is to be seen here
+    # Without the watchdog, because this benchmark delays the loop on purpose.
     limits = rpcfw.Limits(block_threshold_s=None, max_running=chosen.max_running)
     middleware = chosen.middleware()
     async with rpcfw.serve(
@@ -137,7 +138,7 @@ async def _serve(setting: str, rounds: int) -> None:
 
 @contextlib.contextmanager
 def server(setting: str, rounds: int) -> Iterator[tuple[str, int]]:
-    """A server process, on its own core; its address and process id."""
+    """Start a server process on its own core. Returns its address and process id."""
     command = [sys.executable, "-m", "benchmarks.overload", "--serve", setting, "--rounds", str(rounds)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None
@@ -151,7 +152,7 @@ def server(setting: str, rounds: int) -> Iterator[tuple[str, int]]:
 
 
 async def capacity(address: str, seconds: float) -> float:
-    """Calls a second that are answered when there are always some in progress, and none too many."""
+    """Calls answered per second with a moderate number in progress."""
     async with rpcfw.connect(address, middleware=[]) as client:
         search = client.stub(Search)
         sample = await keep_in_flight(lambda: search.find("tea"), IN_FLIGHT, seconds)
@@ -159,7 +160,7 @@ async def capacity(address: str, seconds: float) -> float:
 
 
 async def offer(address: str, pid: int, per_s: float, seconds: float) -> Outcome:
-    """So many calls a second for so long, whatever becomes of them."""
+    """Make calls at this rate for this time, whatever their outcome."""
     good: list[float] = []
     refused: list[float] = []
     failed = made = 0
@@ -220,14 +221,14 @@ def cpu_s(pid: int) -> float:
 
 
 def percentile(latencies_us: Sequence[float], share: float) -> float:
-    """In milliseconds; of a sorted list, not a number where it is empty."""
+    """A percentile in milliseconds, from a sorted list; NaN if it is empty."""
     if not latencies_us:
         return float("nan")
     return latencies_us[min(len(latencies_us) - 1, int(len(latencies_us) * share))] / 1000
 
 
 def run(seconds: float, settings: Sequence[str], rates: Sequence[float]) -> dict[str, dict[str, object]]:
-    """Each setting in a server of its own, which is offered one rate after the other."""
+    """Measure each setting with a server of its own, at one rate after the other."""
     results: dict[str, dict[str, object]] = {}
     pin(CLIENT_CORE)
     rounds = Engine.rounds()
@@ -244,7 +245,7 @@ def run(seconds: float, settings: Sequence[str], rates: Sequence[float]) -> dict
 
 
 def show(results: dict[str, dict[str, object]]) -> None:
-    """The figures as a table; the rates as shares of the capacity."""
+    """Print the figures as a table, with rates relative to the capacity."""
     print(
         f"{'server protected by':22}{'offered':>9}{'answered':>10}{'refused':>9}{'failed':>8}"
         f"{'p50 ms':>9}{'p99 ms':>9}{'refusal p99 ms':>16}{'server MB':>11}{'of a core':>11}"

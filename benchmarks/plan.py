@@ -1,4 +1,4 @@
-"""What is measured, in which order and for how long."""
+"""The plan of a run: what is measured, in which order and for how long."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.subject import Task, Workload
 
 QUICK_WARM_UP_S = 0.05
 _OVERHEAD_S = 0.25
-"""What a sample takes beside what it counts: the warm-up, connections, latencies apart."""
+"""Seconds that a sample takes besides its measurement: warm-up, connections and separate latencies."""
 _SLOW = {
     Workload.SERVER_STREAM: 0.9,
     Workload.CLIENT_STREAM: 0.6,
@@ -19,21 +19,21 @@ _SLOW = {
     Workload.COLD_START: 2.0,
     Workload.WORKERS: 1.5,
 }
-"""Seconds more, for the estimate of the time left alone."""
+"""Further seconds of slow workloads. Used for the estimate of the remaining time only."""
 LOADS = (10, 20, 30, 40, 50, 60, 70, 80, 90, 100)
 """Percent of the peak."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Stage:
-    """A workload at a depth, and how its rounds are run.
+    """A workload at a depth, and its rounds.
 
     Attributes:
-        workload: which.
-        depth: calls in flight, connections of IDLE, or percent of OFFERED_LOAD.
-        seconds: of each sample.
-        peers: whether peers take part.
-        peer_rounds: how many rounds a peer has part in; None for all.
+        workload: the workload.
+        depth: calls in flight, connections for IDLE, or percent for OFFERED_LOAD.
+        seconds: duration of each sample.
+        peers: whether other frameworks take part.
+        peer_rounds: number of rounds for each of them; None for all.
     """
 
     workload: Workload
@@ -44,7 +44,7 @@ class Stage:
 
     @property
     def title(self) -> str:
-        """For people."""
+        """The heading in tables."""
         name = self.workload.replace("_", " ")
         if self.workload is Workload.IDLE:
             return f"{self.depth:,} idle connections"
@@ -56,7 +56,7 @@ class Stage:
 
     @property
     def task(self) -> Task:
-        """What a subject is asked."""
+        """The task for a subject."""
         return Task(self.workload, self.depth, self.seconds)
 
     def takes(self, kind: Kind, description: Description) -> bool:
@@ -66,7 +66,7 @@ class Stage:
         return self.workload not in (Workload.GET_ORDER, Workload.ECHO) or self.depth in description.depths
 
     def cost_s(self, kind: Kind, rounds: int) -> float:
-        """About how long a subject takes for all rounds of this."""
+        """Estimated seconds for all rounds of a subject."""
         if kind is Kind.PEER and self.peer_rounds is not None:
             rounds = min(rounds, self.peer_rounds)
         more = self.depth / 3000 + 1.2 if self.workload is Workload.IDLE else 0.0
@@ -74,7 +74,7 @@ class Stage:
 
 
 def stages(*, quick: bool, only: Collection[Workload] = ()) -> Sequence[Stage]:
-    """All of them, or of these workloads."""
+    """All stages, or those of these workloads."""
     seconds = 0.1 if quick else 0.3
     depths = (1, 64) if quick else (1, 8, 64, 256)
     found = [Stage(Workload.GET_ORDER, depth, seconds) for depth in depths]

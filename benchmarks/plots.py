@@ -1,7 +1,8 @@
-"""The plots of docs/balancing.md, drawn from the committed results of `benchmarks.balancers`: plain SVG, no library.
+"""The plots of docs/balancing.md, drawn from the committed results of `benchmarks.balancers`: plain SVG, without a
+library.
 
-Two drawings with a row for each policy. There is no background, and every colour reads on white as on black. To draw
-them anew after a new run:
+There are two drawings with a row for each policy. The background is transparent, and all colours are readable on white
+and on black. To draw them again after a new run:
 
     python -m benchmarks.balancers --cost --json benchmarks/results/balancers.json
     python -m benchmarks.plots
@@ -39,7 +40,7 @@ class Axis:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Legend:
-    """What the two colours stand for, and what the numbers on the right are."""
+    """The meaning of the two colours, and of the numbers on the right."""
 
     good: str
     bad: str
@@ -47,11 +48,11 @@ class Legend:
 
 
 Row = tuple[str, str, Callable[[Axis, float], list[str]]]
-"""A policy's name, the numbers on its right, and what is drawn at a height between the two."""
+"""A policy's name, the numbers on its right, and a function that draws between them at a given height."""
 
 
 def shares(document: Mapping[str, Any]) -> str:
-    """Which share of the calls each server got."""
+    """Draw the share of calls of each server."""
     results = ordered(document)
     setting = document["setting"]
     rows: list[Row] = []
@@ -70,7 +71,7 @@ def shares(document: Mapping[str, Any]) -> str:
 
 
 def latencies(document: Mapping[str, Any]) -> str:
-    """How long calls took."""
+    """Draw the latencies."""
     results = ordered(document)
     setting = document["setting"]
     rows: list[Row] = [
@@ -87,7 +88,7 @@ def latencies(document: Mapping[str, Any]) -> str:
 
 
 def ordered(document: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """The results, the best p99 last; both plots and the table of the page have this order."""
+    """The results, the best p99 last. Both plots and the table on the page use this order."""
     return sorted(document["results"], key=lambda result: -float(result["p99_ms"]))
 
 

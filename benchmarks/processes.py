@@ -1,4 +1,6 @@
-"""The two processes of a subject: started, asked, ended with all that they started themselves."""
+"""The server and client processes of a subject: starting them, giving them tasks, and ending them with their
+children.
+"""
 
 from __future__ import annotations
 
@@ -22,18 +24,18 @@ from benchmarks.subject import SERVER_PID, Sample, Task, Workload, resident_byte
 ROOT = Path(__file__).resolve().parents[1]
 _START_S = 60.0
 _PATIENCE_S = 60.0
-"""Beyond what a task is to take: slow peers finish a stream that they began."""
+"""Seconds added to the duration of a task. Slow frameworks finish a stream that they have begun."""
 _PARTING_S = 2.0
 _POLL_S = 0.1
 
 
 class SubjectFailed(Exception):
-    """A subject could not be started, or not measured; the message says why."""
+    """A subject could not be started or measured. The message says why."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Description:
-    """What a subject says of itself."""
+    """What a subject reports about itself."""
 
     name: str
     workloads: frozenset[str]
@@ -43,14 +45,14 @@ class Description:
 
 
 class RunningSubject:
-    """A subject whose server runs; its client is started by the first task.
+    """A subject with a running server. Its client starts with the first task.
 
-    Between tasks its processes stand still, so that timers and threads of one do not disturb the measuring of another.
+    Between tasks the processes are stopped, so that their timers and threads do not disturb other measurements.
 
     Args:
-        entry: which one.
-        folder: for its temporary files and for what its processes say; the caller removes it.
-        environment: what its processes have in theirs beside this one's.
+        entry: the subject.
+        folder: for temporary files and the output of the processes. The caller removes it.
+        environment: additional environment variables.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class RunningSubject:
         self._server = self._start("serve")
 
     def described(self) -> Description:
-        """Wait until it serves. Raises SubjectFailed."""
+        """Wait until the server is ready. Raises SubjectFailed."""
         said = self._server.answer(_START_S)
         self._address, self._pid = said["address"], said["pid"]
         self._server.pause()
@@ -77,7 +79,7 @@ class RunningSubject:
         )
 
     def measure(self, task: Task) -> Sample:
-        """Do a task. Raises SubjectFailed."""
+        """Run a task. Raises SubjectFailed."""
         for process in self._processes:
             process.go_on()
         try:
@@ -101,13 +103,13 @@ class RunningSubject:
             if time.monotonic() > deadline:
                 break
         sample = Sample(**client.answer(_POLL_S))
-        if sample.server_bytes is None:  # the subject could not tell, so what was seen from here
+        if sample.server_bytes is None:  # the subject cannot measure it, so the value observed here is used
             sample.server_bytes = most - before
         return sample
 
     @property
     def process_ids(self) -> list[int]:
-        """Of its server, and of its client if that has been started."""
+        """The process ids of the server, and of the client if it runs."""
         return [process.id for process in self._processes]
 
     def close(self) -> None:
@@ -126,6 +128,7 @@ class RunningSubject:
         environment = {
             **os.environ,
             **self._environment,
+            **self.entry.environment,
             "TMPDIR": str(self._folder),
             "PYTHONUNBUFFERED": "1",
         }
@@ -140,12 +143,12 @@ class RunningSubject:
 
 
 class Process:
-    """A process that says one line of JSON for each that it is asked. It leads a group of its own.
+    """A process that answers each line of JSON with another one. It leads a process group.
 
     Args:
-        command: what to run.
-        environment: all of its environment.
-        log: where its standard error goes; the last line of it is told when it fails.
+        command: the command line.
+        environment: all environment variables.
+        log: a file for its standard error. Its last line is shown if the process fails.
     """
 
     def __init__(self, command: list[str], environment: dict[str, str], log: Path) -> None:
@@ -164,7 +167,7 @@ class Process:
         self._buffer = b""
 
     def ask(self, asked: dict[str, Any]) -> None:
-        """Write a line. Raises SubjectFailed when the process has ended."""
+        """Send a request. Raises SubjectFailed if the process has ended."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps(asked).encode() + b"\n")
@@ -173,7 +176,7 @@ class Process:
             raise SubjectFailed(self._reason()) from None
 
     def answer(self, patience_s: float) -> dict[str, Any]:
-        """The next object it says. Raises SubjectFailed when it does not, or has ended."""
+        """The next answer. Raises SubjectFailed if there is none in time, or the process has ended."""
         deadline = time.monotonic() + patience_s
         while True:
             if not self.has_answer(deadline - time.monotonic()):
@@ -184,12 +187,12 @@ class Process:
             except ValueError:
                 if line.startswith(b'{"'):
                     raise SubjectFailed(f"an answer of {len(line):,} bytes is cut off or not JSON") from None
-                continue  # a peer's library may print, too
+                continue  # a library may print something as well
             if isinstance(said, dict):
                 return said
 
     def has_answer(self, patience_s: float) -> bool:
-        """Wait for a line. Raises SubjectFailed when the process has ended."""
+        """Wait for an answer. Raises SubjectFailed if the process has ended."""
         assert self._process.stdout is not None
         descriptor, deadline = self._process.stdout.fileno(), time.monotonic() + patience_s
         while b"\n" not in self._buffer:
@@ -203,11 +206,11 @@ class Process:
         return True
 
     def pause(self) -> None:
-        """Let the process and its group stand still."""
+        """Stop the process and its group for a while."""
         self._signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
-        """Let them go on."""
+        """Continue the process and its group."""
         self._signal(signal.SIGCONT)
 
     def _signal(self, number: int) -> None:
@@ -223,7 +226,7 @@ class Process:
                     pipe.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_PARTING_S)
-        self._signal(signal.SIGKILL)  # what it started, or itself
+        self._signal(signal.SIGKILL)  # the process, or its children
         self._process.wait()
 
     def _reason(self) -> str:

@@ -1,4 +1,4 @@
-"""How far a run is, on standard error: a bar with what runs and the time left, or a line now and then."""
+"""The progress of a run on standard error: a bar with the remaining time, or a line at intervals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LINE_EVERY_S = 10.0
 
 
 class Bar:
-    """Drawn between the samples only, so that it takes no time from what is measured."""
+    """A progress bar. It is drawn between samples only, so that it does not disturb them."""
 
     def __init__(self) -> None:
         self._console = rich.console.Console(stderr=True)
@@ -42,14 +42,15 @@ class Bar:
         self._bar.stop()
 
     def plan(self, seconds: float) -> None:
-        """About how long all takes."""
+        """Set the estimated duration of the run."""
         self._total = seconds
         self._bar.update(self._task, total=seconds)
 
     def show(self, what: str) -> None:
-        """What runs now."""
+        """Show what is running now."""
         elapsed = time.monotonic() - self._started
-        pace = elapsed / self._done if self._done else 1.0  # the plan is an estimate, mended as it goes
+        # the estimate is corrected by the time taken so far
+        pace = elapsed / self._done if self._done else 1.0
         left = max(0.0, self._total - self._done) * pace
         text = f"{int(left // 60)}:{int(left % 60):02d} left  {what}"
         if self._console.is_terminal:
@@ -60,6 +61,6 @@ class Bar:
             print(f"{share:4.0%}  {text}", file=sys.stderr, flush=True)
 
     def advance(self, seconds: float) -> None:
-        """So much of the plan is done."""
+        """Record that this part of the plan is done."""
         self._done += seconds
         self._bar.update(self._task, completed=self._done)

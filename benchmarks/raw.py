@@ -1,6 +1,6 @@
-"""Bare messages of fixed sizes over asyncio transports: what is left of a call when all that a framework does is gone.
+"""Messages of fixed sizes over bare asyncio transports: the cost of a call without a framework.
 
-Servers and clients that write once for each message, and such that join what one turn of the loop has queued.
+Some servers and clients write once for each message, others join the messages of one turn of the loop.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from collections.abc import Callable
 REQUEST_BYTES = 27
 REPLY_BYTES = 248
 FLUSH_AFTER = 32
-"""Messages after which a joined write goes out in the middle of a turn, so that the other side has work meanwhile."""
+"""Number of messages after which a joined write is sent before the end of a turn, so that the other side can start."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sizes:
-    """How long a request and its reply are, in bytes."""
+    """The length of a request and of its reply in bytes."""
 
     request: int
     reply: int
@@ -26,7 +26,7 @@ class Sizes:
 
 ORDER = Sizes(REQUEST_BYTES, REPLY_BYTES)
 ECHO = Sizes(16 + 16, 16 + 16)
-"""Sixteen bytes after a header of sixteen."""
+"""Sixteen bytes with a header of sixteen."""
 
 
 class RawServer(asyncio.Protocol):
@@ -48,7 +48,7 @@ class RawServer(asyncio.Protocol):
 
 
 class BatchingServer(RawServer):
-    """Joins the replies to all that one read brought, up to `FLUSH_AFTER` at a time."""
+    """Joins the replies to all requests that one read returned, up to `FLUSH_AFTER` at a time."""
 
     def data_received(self, data: bytes) -> None:
         count, self._pending = divmod(self._pending + len(data), self._request_bytes)
@@ -58,7 +58,7 @@ class BatchingServer(RawServer):
 
 
 class AwaitedClient(asyncio.Protocol):
-    """Makes calls that are awaited, a future each: what any client with an asyncio face cannot do without."""
+    """Makes calls that are awaited, with a future for each. No client with an asyncio interface can do without that."""
 
     def __init__(self, sizes: Sizes = ORDER) -> None:
         self._reply_bytes = sizes.reply
@@ -71,7 +71,7 @@ class AwaitedClient(asyncio.Protocol):
         self._transport: asyncio.Transport = transport  # type: ignore[assignment]  # a stream's
 
     async def call(self) -> None:
-        """One request and its reply."""
+        """Send a request and wait for its reply."""
         future: asyncio.Future[None] = self._loop.create_future()
         self._waiting.append(future)
         self._transport.write(self._request)
@@ -89,7 +89,7 @@ class AwaitedClient(asyncio.Protocol):
 
 
 class BatchingClient(AwaitedClient):
-    """Joins the requests of a turn of the loop, up to `FLUSH_AFTER` at a time."""
+    """Joins the requests of one turn of the loop, up to `FLUSH_AFTER` at a time."""
 
     def __init__(self, sizes: Sizes = ORDER) -> None:
         super().__init__(sizes)
@@ -112,7 +112,7 @@ class BatchingClient(AwaitedClient):
 
 
 class RawClient(asyncio.Protocol):
-    """Keeps a number of requests in flight and calls back at each reply, which says whether to send another."""
+    """Keeps a number of requests in flight. A callback for each reply decides whether to send another one."""
 
     def __init__(self, on_reply: Callable[[], bool], sizes: Sizes = ORDER) -> None:
         self._reply_bytes = sizes.reply
@@ -124,7 +124,7 @@ class RawClient(asyncio.Protocol):
         self._transport: asyncio.Transport = transport  # type: ignore[assignment]  # a stream's
 
     def send(self) -> None:
-        """One request."""
+        """Send a request."""
         self._transport.write(self._request)
 
     def close(self) -> None:

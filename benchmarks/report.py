@@ -1,4 +1,4 @@
-"""The tables of a run: each figure beside its ratio to the limit and to rpcfw.
+"""The tables of a run: each figure with its ratio to the limit and to rpcfw.
 
 python -m benchmarks.report FILE.json [--markdown]
 """
@@ -47,7 +47,7 @@ _RATIOS = "Of raw: the subject's figure over that of {}."
 
 
 def tables(results: Results) -> list[Table]:
-    """All of them, in the order of the run."""
+    """All tables, in the order of the run."""
     found = []
     loads = [depth for workload, depth in results.stages() if workload is Workload.OFFERED_LOAD]
     for workload, depth in results.stages():
@@ -72,7 +72,7 @@ def _stage(results: Results, workload: Workload, depth: int) -> Table:
     header = [
         "subject",
         *(["p50 us", "p99 us"] if timed else []),
-        _unit(judge),
+        _heading(judge),
         "of raw",
         "rpcfw is",
         "spread",
@@ -98,12 +98,12 @@ def _stage(results: Results, workload: Workload, depth: int) -> Table:
     return Table(Stage(workload, depth, 0.0).title, header, rows, note)
 
 
-def _unit(judge: Metric) -> str:
+def _heading(judge: Metric) -> str:
     return "calls/s" if judge.unit == "us" else judge.unit
 
 
 def _shown(judge: Metric, cell: Cell) -> float | None:
-    """The column of the main figure; where that is a latency, which has a column already, calls per second."""
+    """The column with the main figure. If that is a latency, which has a column already, calls per second instead."""
     return median_of(cell, lambda found: found.per_s) if judge.unit == "us" else judge.median(cell)
 
 
@@ -112,7 +112,7 @@ def _values(judge: Metric, cell: Cell) -> list[float]:
 
 
 def _better(results: Results, judge: Metric, ours: Cell | None, cell: Cell) -> str:
-    """How many times better rpcfw is."""
+    """The factor by which rpcfw is better."""
     if ours is None or ours is cell:
         return "-"
     return times(results.ratio(ours, cell) if judge.higher_is_better else results.ratio(cell, ours))
@@ -203,28 +203,33 @@ def _per_s(found: Round) -> float | None:
 
 
 def acceptance(found: Sequence[Criterion]) -> Table:
-    """What was asked and what came of it."""
+    """The table of the performance goals."""
     rows = []
     for criterion in found:
-        unit = criterion.unit if criterion.unit in ("", "x") else f" {criterion.unit}"
         bound = "at most" if criterion.at_most else "at least"
-        measured = "-" if criterion.measured is None else f"{_told_apart(criterion)}{unit}"
         met = {None: "not measured", True: "met", False: "NOT MET"}[criterion.met]
-        rows.append([f"{criterion.id} {criterion.what}", f"{bound} {criterion.asked:g}{unit}", measured, met])
+        asked = f"{bound} {criterion.asked:g}{_unit(criterion)}"
+        rows.append([criterion.what, asked, measured(criterion), met])
     return Table("acceptance", ["criterion", "asked", "measured", ""], rows)
 
 
-def _told_apart(criterion: Criterion) -> str:
-    """What was measured, in as many digits as it takes to see on which side of what was asked it is."""
-    assert criterion.measured is not None
+def measured(criterion: Criterion) -> str:
+    """The measured value, with enough digits to show whether it meets the target."""
+    if criterion.measured is None:
+        return "-"
     usual = number(criterion.measured)
-    return usual if criterion.met or usual != number(criterion.asked) else f"{criterion.measured:.4g}"
+    told = usual if criterion.met or usual != number(criterion.asked) else f"{criterion.measured:.4g}"
+    return f"{told}{_unit(criterion)}"
+
+
+def _unit(criterion: Criterion) -> str:
+    return criterion.unit if criterion.unit in ("", "x") else f" {criterion.unit}"
 
 
 def verdict(found: Sequence[Criterion], *, quick: bool) -> str:
-    """A line for the end: how many were met, and which were not."""
+    """A summary: how many goals were met, and which were not."""
     judged = [criterion for criterion in found if criterion.met is not None]
-    missed = [f"{criterion.id} {criterion.what}" for criterion in judged if not criterion.met]
+    missed = [criterion.what for criterion in judged if not criterion.met]
     text = f"acceptance: {len(judged) - len(missed)} of {len(judged)} met"
     text += f"; not met: {'; '.join(missed)}" if missed else ""
     return (
@@ -235,7 +240,7 @@ def verdict(found: Sequence[Criterion], *, quick: bool) -> str:
 
 
 def _subjects(results: Results) -> Table:
-    """How each was configured."""
+    """The configuration of each subject."""
     rows = []
     for name, info in results.subjects.items():
         versions = ", ".join(f"{package} {version}" for package, version in info.versions.items())
@@ -244,13 +249,13 @@ def _subjects(results: Results) -> Table:
 
 
 def _failures(found: Sequence[Failure]) -> Table:
-    """What could not be measured."""
+    """Subjects that could not be measured."""
     rows = [[failure.subject, failure.what, failure.reason] for failure in found]
     return Table("not measured", ["subject", "what", "why"], rows, numbers=False)
 
 
 def heading(results: Results) -> str:
-    """The machine and the settings, in a paragraph."""
+    """The machine and the settings, as a paragraph."""
     machine, settings = results.machine, results.settings
     versions = ", ".join(f"{package} {version}" for package, version in results.versions.items())
     return (
@@ -261,9 +266,9 @@ def heading(results: Results) -> str:
     )
 
 
-def whole(results: Results, *, markdown: bool = False) -> str:
-    """All of it."""
-    parts = [*tables(results), acceptance(criteria(results)), _subjects(results)]
+def whole(results: Results, *, markdown: bool = False, judged: bool = True) -> str:
+    """The whole report, or without the goals."""
+    parts = [*tables(results), *([acceptance(criteria(results))] if judged else []), _subjects(results)]
     if results.failures:
         parts.append(_failures(results.failures))
     rendered = [part.markdown() if markdown else part.text() for part in parts]

@@ -1,7 +1,7 @@
-"""What was measured, as it lies in a results file, and the ratios that follow from it.
+"""The results of a run, as saved in a file, and the ratios computed from them.
 
-A ratio is computed round by round, to the reference of the same round, and then the median is taken: the machine may
-be faster in one round than in another, for all alike.
+A ratio is computed for each round, with the reference of the same round, and the median of these counts. So it does not
+matter if the machine is faster in one round than in another.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from benchmarks.subject import LARGE_BYTES, Sample, Workload
 
 FORMAT = 1
 MAX_LATENCIES = 200
-"""Of one sample, in the file."""
-RPCFW, AWAITED, CALLBACKS = "rpcfw", "raw uvloop, awaited", "raw uvloop, callbacks"
+"""Number of latencies of a sample that are saved."""
+RPCFW, AWAITED = "rpcfw", "raw uvloop, awaited"
 _MIB, _KIB = 1 << 20, 1 << 10
 
 
 @dataclasses.dataclass(slots=True)
 class Round:
-    """One sample, its latencies in microseconds: None where there are none, an even selection where they are listed.
+    """One sample. Latencies are in microseconds, an even selection of all; None if there are none.
 
-    Processor time is per call or item, in microseconds; 0 where it was not looked at.
+    Processor time is per call or item, in microseconds; 0 if it was not measured.
     """
 
     count: int
@@ -44,7 +44,7 @@ class Round:
 
     @classmethod
     def of(cls, sample: Sample) -> Round:
-        """Reduce a sample."""
+        """Convert a sample."""
         latencies = sorted(sample.latencies_us)
         p50, p99, p999 = (percentile(latencies, share) for share in (0.5, 0.99, 0.999))
         return cls(
@@ -64,7 +64,7 @@ class Round:
 
 @dataclasses.dataclass(slots=True)
 class Cell:
-    """One subject at one workload: its rounds, None where a round failed."""
+    """The rounds of one subject with one workload. A failed round is None."""
 
     workload: Workload
     depth: int
@@ -74,7 +74,7 @@ class Cell:
 
 @dataclasses.dataclass(slots=True)
 class Failure:
-    """What could not be measured, and why."""
+    """A subject that could not be measured, and the reason."""
 
     subject: str
     kind: Kind
@@ -84,7 +84,7 @@ class Failure:
 
 @dataclasses.dataclass(slots=True)
 class SubjectInfo:
-    """What a subject says of itself."""
+    """What a subject reports about itself."""
 
     kind: Kind
     module: str
@@ -94,7 +94,7 @@ class SubjectInfo:
 
 @dataclasses.dataclass(slots=True)
 class Results:
-    """A run."""
+    """The results of a run."""
 
     date: str
     machine: dict[str, Any]
@@ -105,18 +105,18 @@ class Results:
     failures: list[Failure] = dataclasses.field(default_factory=list)
 
     def cell(self, workload: Workload, depth: int, subject: str) -> Cell | None:
-        """One of them, where it has at least one round."""
+        """The results of one subject, if it has at least one round."""
         for cell in self.cells:
             if (cell.workload, cell.depth, cell.subject) == (workload, depth, subject) and any(cell.rounds):
                 return cell
         return None
 
     def stages(self) -> list[tuple[Workload, int]]:
-        """Workloads and calls in flight, in the order of the run."""
+        """Workloads and numbers of calls in flight, in the order of the run."""
         return list(dict.fromkeys((cell.workload, cell.depth) for cell in self.cells if any(cell.rounds)))
 
     def cells_of(self, workload: Workload, depth: int) -> list[Cell]:
-        """All that was measured there."""
+        """All results of a stage."""
         return [
             cell
             for cell in self.cells
@@ -124,7 +124,7 @@ class Results:
         ]
 
     def ratios(self, cell: Cell, other: Cell | None) -> list[float]:
-        """This one's main figure over the other's, round by round; empty where there is none."""
+        """The main figure relative to another subject's, for each round; empty if there is none."""
         if other is None:
             return []
         value = metric(cell.workload, cell.depth).value
@@ -141,12 +141,12 @@ class Results:
         return statistics.median(found) if found else None
 
     def reference(self, cell: Cell) -> Cell | None:
-        """The limit that this cell is judged by."""
+        """The result of the limit to which this one is compared."""
         name = REFERENCES.get(cell.workload)
         return None if name is None else self.cell(cell.workload, cell.depth, name)
 
     def peers(self, workload: Workload, depth: int) -> list[Cell]:
-        """What the peers did there."""
+        """The results of other frameworks in a stage."""
         return [
             cell for cell in self.cells_of(workload, depth) if self.subjects[cell.subject].kind is Kind.PEER
         ]
@@ -154,14 +154,14 @@ class Results:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Metric:
-    """The figure that a workload is judged by."""
+    """The main figure of a workload."""
 
     unit: str
     value: Callable[[Round], float]
     higher_is_better: bool = True
 
     def median(self, cell: Cell) -> float:
-        """Over the rounds."""
+        """The median of all rounds."""
         return statistics.median(self.value(found) for found in cell.rounds if found is not None)
 
 
@@ -207,14 +207,14 @@ _METRICS = {
 
 
 def metric(workload: Workload, depth: int) -> Metric:
-    """The main figure of a workload with so many in flight."""
+    """The main figure of a workload with this number of calls in flight."""
     if workload in (Workload.GET_ORDER, Workload.ECHO) and depth == 1:
         return _LATENCY
     return _METRICS.get(workload, _PER_S)
 
 
 def median_of(cell: Cell, value: Callable[[Round], float | None]) -> float | None:
-    """Of some figure over the rounds that have it."""
+    """The median of a figure over the rounds that have it."""
     found = [
         number for number in (value(each) for each in cell.rounds if each is not None) if number is not None
     ]
@@ -222,18 +222,18 @@ def median_of(cell: Cell, value: Callable[[Round], float | None]) -> float | Non
 
 
 def spread(ratios: Iterable[float]) -> float:
-    """How far apart the rounds are: the range over the median."""
+    """The spread of the rounds: their range divided by the median."""
     found = list(ratios)
     return (max(found) - min(found)) / statistics.median(found) if found and statistics.median(found) else 0.0
 
 
 def percentile(ordered: list[float], share: float) -> float | None:
-    """The value that so large a share of a sorted list does not exceed."""
+    """The smallest value that this share of a sorted list does not exceed."""
     return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))], 2) if ordered else None
 
 
 def selected(ordered: list[float], most: int) -> list[float]:
-    """At most so many values of a sorted list, evenly chosen, ends included."""
+    """At most `most` values of a sorted list, evenly selected, with the first and the last."""
     if len(ordered) > most:
         step = (len(ordered) - 1) / (most - 1)
         ordered = [ordered[round(number * step)] for number in range(most)]
@@ -241,7 +241,7 @@ def selected(ordered: list[float], most: int) -> list[float]:
 
 
 def save(results: Results, path: Path, extra: dict[str, Any]) -> None:
-    """Write a results file, a line for each cell."""
+    """Write a results file, with a line for each subject and workload."""
     document = {"format": FORMAT, **dataclasses.asdict(results), **extra}
     cells = document.pop("cells")
     head = json.dumps(document, indent=1)
@@ -251,7 +251,7 @@ def save(results: Results, path: Path, extra: dict[str, Any]) -> None:
 
 
 def load(path: Path) -> Results:
-    """Read one. Raises ValueError when it is none, or of another format."""
+    """Read a results file. Raises ValueError if it is none, or has another format."""
     document = json.loads(path.read_text(encoding="utf-8"))
     if not isinstance(document, dict) or document.get("format") != FORMAT:
         raise ValueError(f"{path} is no results file of `python -m benchmarks` (format {FORMAT})")

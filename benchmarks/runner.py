@@ -1,4 +1,6 @@
-"""Runs the plan: all subjects alive but idle, one at a time at work, a round of all before the next round of any."""
+"""Running the plan. The processes of all subjects exist, but only one works at a time, and each round measures all
+subjects before the next round begins.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +21,20 @@ _STARTING_S = 0.5
 _AT_A_TIME = 3
 _PEAK_IN_FLIGHT = 64
 _GIVE_UP_AFTER = 3
-"""Failures in a row, and a subject is left alone."""
+"""A subject is skipped after this number of failures in a row."""
 
 
 class Progress(Protocol):
-    """Is told how far a run is."""
+    """Receives the progress of a run."""
 
     def plan(self, seconds: float) -> None:
-        """About how long all takes."""
+        """Set the estimated duration of the run."""
 
     def show(self, what: str) -> None:
-        """What runs now."""
+        """Show what is running now."""
 
     def advance(self, seconds: float) -> None:
-        """So much of the plan is done."""
+        """Record that this part of the plan is done."""
 
 
 @dataclasses.dataclass
@@ -48,10 +50,10 @@ class Runner:
     """One run.
 
     Args:
-        results: is filled.
-        rounds: of each stage.
-        progress: is told.
-        environment: of the subjects' processes, beside this one's.
+        results: the results are added here.
+        rounds: number of rounds of each stage.
+        progress: receives the progress.
+        environment: additional environment variables for the subjects.
     """
 
     def __init__(
@@ -65,7 +67,7 @@ class Runner:
         self._running: list[RunningSubject] = []
 
     def run(self, entries: Sequence[Entry], plan: Sequence[Stage]) -> None:
-        """Measure. No process is left when this returns or raises, KeyboardInterrupt included."""
+        """Measure everything. All processes have ended when this returns or raises, even KeyboardInterrupt."""
         with tempfile.TemporaryDirectory(prefix="rpcfw-bench-", ignore_cleanup_errors=True) as folder:
             try:
                 self._start(entries, plan, Path(folder))
@@ -79,13 +81,14 @@ class Runner:
                 for stage in plan:
                     self._stage(stage, Path(folder))
             finally:
-                signal.signal(signal.SIGINT, signal.SIG_IGN)  # the end is near, and must be reached
+                # the processes have to be ended now, without interruption
+                signal.signal(signal.SIGINT, signal.SIG_IGN)
                 for running in self._running:
                     running.close()
                 signal.signal(signal.SIGINT, signal.default_int_handler)
 
     def _start(self, entries: Sequence[Entry], plan: Sequence[Stage], folder: Path) -> None:
-        """Start all servers; those that cannot, or have no part in the plan, are left out."""
+        """Start all servers. Subjects that fail, or are not part of the plan, are left out."""
         self._progress.plan(len(entries) * _STARTING_S)
         for number, entry in enumerate(entries):
             self._progress.show(f"starting {entry.name}")
@@ -107,7 +110,7 @@ class Runner:
             )
 
     def _taking_part(self, stage: Stage) -> list[_Member]:
-        """Those that a stage is for; limits alone are not worth it."""
+        """The subjects of a stage; none if only limits are left."""
         members = [member for member in self._members if stage.takes(member.entry.kind, member.description)]
         return members if any(member.entry.kind is not Kind.LIMIT for member in members) else []
 
@@ -119,7 +122,7 @@ class Runner:
         }
         self._results.cells.extend(cells.values())
         for number in range(self._rounds):
-            # to and fro, so that what changes steadily falls on all alike
+            # In alternating order, so that a steady change of the machine affects all alike.
             for member in members if number % 2 == 0 else reversed(members):
                 name = member.description.name
                 cost_s = stage.cost_s(member.entry.kind, self._rounds) / self._rounds
@@ -154,7 +157,7 @@ class Runner:
         return RunningSubject(entry, folder, self._environment)
 
     def _fresh(self, task: Task, member: _Member, folder: Path) -> Sample:
-        """In processes of its own, whose memory nothing else has used before."""
+        """Run a task in new processes, with memory that no other task has used."""
         with self._subject(member.entry, folder) as running:
             self._running.append(running)
             try:

@@ -1,7 +1,7 @@
-"""What a call is made of: how many bytecodes each function runs for it, on both sides.
+"""Counting the Python bytecodes of a call by function, on both sides.
 
-That is the same on a busy machine as on a quiet one, so it shows small changes that no clock does. What C code does is
-not counted.
+The numbers do not depend on the load of the machine, so they show small changes that times do not. C code is not
+included.
 
     python -m benchmarks.steps [--nodes 1] [--calls 500]
 """
@@ -24,11 +24,11 @@ from benchmarks.orders import OrderBook, Orders
 IN_FLIGHT = 64
 _WARM_UP = 1000
 _FEWEST = 1.0
-"""Functions with fewer bytecodes a call are left out."""
+"""Functions with fewer bytecodes per call are left out."""
 
 
 async def count(nodes: int, calls: int) -> Counter[CodeType]:
-    """Bytecodes by function, for so many calls of one client to so many servers, all on this loop."""
+    """Count the bytecodes by function, for calls of one client to several servers, all on this loop."""
     steps: Counter[CodeType] = Counter()
 
     def step(frame: FrameType, event: str, _: Any) -> Any:
@@ -50,9 +50,7 @@ async def count(nodes: int, calls: int) -> Counter[CodeType]:
 
         await asyncio.gather(*(call(_WARM_UP // IN_FLIGHT) for _ in range(IN_FLIGHT)))
         before = sys.gettrace()
-        sys._getframe().f_trace_opcodes = (
-            True  # Python 3.12 tells of bytecodes only if a frame wants them by now
-        )
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 counts bytecodes only if a frame enables it
         sys.settrace(enter)
         try:
             await asyncio.gather(*(call(calls // IN_FLIGHT) for _ in range(IN_FLIGHT)))
@@ -62,7 +60,7 @@ async def count(nodes: int, calls: int) -> Counter[CodeType]:
 
 
 def table(steps: Counter[CodeType], calls: int) -> str:
-    """The functions as Markdown, those with most bytecodes first."""
+    """Format the functions as Markdown, those with most bytecodes first."""
     lines = ["| bytecodes a call | function |", "| --: | --- |"]
     for code, number in steps.most_common():
         if number / calls >= _FEWEST:
@@ -77,7 +75,8 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1, help="servers; the client balances over several")
     parser.add_argument("--calls", type=int, default=512)
     chosen = parser.parse_args()
-    logging.getLogger("rpcfw").setLevel(logging.ERROR)  # counting blocks the loop, as the watchdog would say
+    # counting blocks the loop, which the watchdog would report
+    logging.getLogger("rpcfw").setLevel(logging.ERROR)
     calls = max(chosen.calls // IN_FLIGHT, 1) * IN_FLIGHT
     print(table(asyncio.run(count(chosen.nodes, calls)), calls))
 

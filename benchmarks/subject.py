@@ -1,12 +1,12 @@
-"""What is measured: rpcfw in its configurations, its peers, and the limits, all behind one face.
+"""The interface of all subjects: rpcfw in several configurations, other frameworks, and the limits.
 
-Each subject is run as two processes, so that none shares an interpreter, an import or a collector with another:
+Each subject runs as two processes, so that no interpreter, import or garbage collector is shared:
 
-    python -m benchmarks.subject MODULE serve            says {"address": ...} when ready, serves until its input ends
+    python -m benchmarks.subject MODULE serve            prints {"address": ...} when ready, serves until its input ends
     python -m benchmarks.subject MODULE measure ADDRESS  reads a task per line, answers each with a sample
 
-MODULE is below `benchmarks` and holds one `SUBJECT`, such as ``peers.grpc_aio``, or several in `SUBJECTS`, by key, of
-which one is meant by ``ours.orders:tls``.
+MODULE is a module below `benchmarks`. It defines one `SUBJECT`, as ``peers.grpc_aio`` does, or several in a dict
+`SUBJECTS`, of which ``ours.orders:tls`` names one.
 """
 
 from __future__ import annotations
@@ -32,46 +32,52 @@ SMALL_BYTES = 16
 LARGE_BYTES = 1 << 20
 """The body of an upload or download."""
 STREAM_ITEMS = 20_000
-"""Items of a stream whose items are small; streams of Orders have a tenth."""
+"""Number of items in a stream of small items. Streams of Orders have a tenth of that."""
 
 SERVER_CORE, CLIENT_CORE = 0, 1
 SERVER_PID = "BENCH_SERVER_PID"
-"""In the environment of the process that measures: the id of the one that serves."""
+"""An environment variable of the measuring process: the process id of the server."""
 WARM_UP = "BENCH_WARM_UP_S"
-"""In the environment: how long calls are made before they count, in seconds."""
+"""An environment variable: seconds of calls before the measurement."""
 
 
 class Workload(enum.StrEnum):
-    """What is done."""
+    """The kinds of measurements."""
 
     GET_ORDER = "get_order"
-    """A number goes there, an Order of five items comes back, as objects of the subject's own kind on both sides."""
+    """Send a number, and receive an Order of five items, as objects of the subject's own type on both sides."""
     ECHO = "echo"
-    """`SMALL_BYTES` go there and come back."""
+    """Send `SMALL_BYTES`, and receive them back."""
     DOWNLOAD = "download"
-    """A number goes there, `LARGE_BYTES` come back."""
+    """Send a number, and receive `LARGE_BYTES`."""
     UPLOAD = "upload"
-    """`LARGE_BYTES` go there, their length comes back."""
+    """Send `LARGE_BYTES`, and receive their length."""
     SERVER_STREAM = "server_stream"
-    """One call, `STREAM_ITEMS` small items (two ints, a float, a short text) come back one after the other."""
+    """One call with a reply of `STREAM_ITEMS` small items (two ints, a float, a short text)."""
     CLIENT_STREAM = "client_stream"
-    """`STREAM_ITEMS` small items go there, their number comes back."""
+    """Send `STREAM_ITEMS` small items, and receive their number."""
     ORDER_STREAM = "order_stream"
-    """As SERVER_STREAM, of a tenth as many Orders."""
+    """Like SERVER_STREAM, with a tenth as many items, which are Orders."""
     IDLE = "idle"
-    """So many connections are opened, each used once, and left idle; what the server's memory grew by is the sample."""
+    """Open this number of connections, use each once, and leave them idle.
+
+    The result is the growth of the server's memory.
+    """
     MANY_CLIENTS = "many_clients"
-    """GET_ORDER by sixteen tasks, each on a connection of its own with one call in flight."""
+    """GET_ORDER by sixteen tasks, each with its own connection and one call in flight."""
     ONEWAY = "oneway"
-    """A number goes there and nothing comes back; what arrived there counts."""
+    """Send a number without a reply. The calls that arrived are counted."""
     WORKERS = "workers"
-    """GET_ORDER by two client processes on many connections, with no process kept on a core."""
+    """GET_ORDER by two client processes with many connections. No process is bound to a core."""
     COLD_START = "cold_start"
-    """Fresh interpreters: the import, the first reply, the memory of a server."""
+    """Start fresh interpreters, and measure the import, the first reply, and the memory of a server."""
     OFFERED_LOAD = "offered_load"
-    """GET_ORDER, `Task.rate` times a second whether or not replies come; `in_flight` is the percentage of the peak."""
+    """GET_ORDER at a constant rate, `Task.rate`, whether or not replies arrive.
+
+    `in_flight` is the percentage of the peak.
+    """
     OVERLOAD = "overload"
-    """Calls that compute, first as many as can be done, then three times as many."""
+    """Calls that compute: first at the server's capacity, then at three times that rate."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,10 +85,10 @@ class Task:
     """One measurement.
 
     Attributes:
-        workload: what is done.
-        in_flight: calls in progress at a time; for IDLE the number of connections.
-        seconds: how long, after a warm-up that is not counted; a stream is finished first.
-        rate: OFFERED_LOAD: calls a second.
+        workload: the kind of measurement.
+        in_flight: number of calls in progress; for IDLE, number of connections.
+        seconds: duration after the warm-up. A stream is finished first.
+        rate: for OFFERED_LOAD, calls per second.
     """
 
     workload: Workload
@@ -93,16 +99,16 @@ class Task:
 
 @dataclasses.dataclass
 class Sample:
-    """What came of a task.
+    """The result of a task.
 
     Attributes:
-        count: calls completed, or items received, or connections open.
-        elapsed_s: in how many seconds.
-        latencies_us: the round trips, in microseconds; where there are many, an even selection of at most 10,000.
-        client_cpu_s: processor time of the client's process meanwhile.
-        server_bytes: IDLE: what the server's memory grew by; None where the subject cannot tell.
-        figures: what else a workload finds out, by name with the unit.
-        server_cpu_s: processor time of the server's process meanwhile; 0 where it was not looked at.
+        count: number of calls completed, items received, or connections opened.
+        elapsed_s: duration in seconds.
+        latencies_us: round trips in microseconds; an even selection of at most 10,000.
+        client_cpu_s: processor time of the client's process.
+        server_bytes: for IDLE, growth of the server's memory; None if the subject cannot measure it.
+        figures: further results of a workload, by name with the unit.
+        server_cpu_s: processor time of the server's process; 0 if it was not measured.
     """
 
     count: int
@@ -115,15 +121,15 @@ class Sample:
 
 
 class Subject(abc.ABC):
-    """Something that answers calls.
+    """A framework or limit that answers calls.
 
     Attributes:
-        name: as tables show it.
-        packages: distributions whose versions the results tell.
-        workloads: which it takes; others are left out with no remark.
-        setting: how it is configured, in a few words, for the tables' notes.
-        depths: calls in flight at which GET_ORDER and ECHO are measured.
-        pinned: whether its processes are kept on a core each.
+        name: as shown in tables.
+        packages: distributions whose versions are reported.
+        workloads: the supported ones. Others are skipped.
+        setting: its configuration in a few words, for notes below the tables.
+        depths: numbers of calls in flight for GET_ORDER and ECHO.
+        pinned: whether each process is bound to a core.
     """
 
     name: ClassVar[str]
@@ -135,11 +141,14 @@ class Subject(abc.ABC):
 
     @abc.abstractmethod
     def serve(self, ready: Callable[[str], None]) -> None:
-        """Serve on loopback, on a port the system picks; call `ready` with the address. The process ends it."""
+        """Serve on loopback, on a port that the system chooses, and call `ready` with the address.
+
+        It runs until the process ends.
+        """
 
     @abc.abstractmethod
     def measure(self, address: str, task: Task) -> Sample:
-        """Do a task against a server, over connections of its own, which are closed before it returns."""
+        """Run a task with connections of its own, which are closed before this returns."""
 
     def versions(self) -> dict[str, str]:
         """Versions of `packages`."""
@@ -147,7 +156,7 @@ class Subject(abc.ABC):
 
 
 def load(module: str) -> Subject:
-    """The subject of a module below `benchmarks`; ``module:key`` for one of several."""
+    """Load the subject of a module below `benchmarks`. ``module:key`` selects one of several."""
     name, _, key = module.partition(":")
     found = importlib.import_module(f"benchmarks.{name}")
     subject = found.SUBJECTS[key] if key else found.SUBJECT
@@ -156,31 +165,31 @@ def load(module: str) -> Subject:
 
 
 def pin(core: int) -> None:
-    """Keep this process on one core, where there are several and the system allows it."""
+    """Bind this process to one core, if there are several and the system allows it."""
     with contextlib.suppress(OSError, AttributeError):
         if (os.cpu_count() or 1) > 1:
             os.sched_setaffinity(0, {core})
 
 
 def resident_bytes(pid: int | None = None) -> int:
-    """Memory that a process, this one unless given, has in use now, by Linux's own account."""
+    """Resident memory of a process according to Linux; by default of this one."""
     with open(f"/proc/{pid or os.getpid()}/statm") as file:
         return int(file.read().split()[1]) * resource.getpagesize()
 
 
 def server_cpu_s() -> float:
-    """Processor time that all threads of the server's process have used, in seconds; 0 where Linux does not tell."""
+    """Processor time of all threads of the server's process in seconds; 0 if Linux does not report it."""
     total = 0
     for thread in glob.iglob(f"/proc/{os.environ.get(SERVER_PID, '')}/task/*/schedstat"):
-        with contextlib.suppress(OSError), open(thread) as file:  # one that has just ended
+        with contextlib.suppress(OSError), open(thread) as file:  # a thread that has just ended
             total += int(file.read().split()[0])
     return total / 1e9
 
 
 def say(said: dict[str, Any]) -> None:
-    """Write an object to the standard output, as a line, all of it.
+    """Write an object to standard output as a complete line.
 
-    Where that is unbuffered, `print` takes a write for done that the system has cut short, at the 64 KiB of a pipe.
+    On an unbuffered pipe, the system may write only 64 KiB at once, and `print` would not notice.
     """
     sys.stdout.flush()
     line = memoryview(json.dumps(said).encode() + b"\n")
@@ -189,7 +198,7 @@ def say(said: dict[str, Any]) -> None:
 
 
 def _end_with_input() -> None:
-    """End this process when its standard input is closed, so that none outlives the benchmark."""
+    """End this process when its standard input is closed, so that it does not outlive the benchmark."""
     sys.stdin.buffer.read()
     os._exit(0)
 
@@ -199,7 +208,7 @@ def _serve(subject: Subject) -> None:
         pin(SERVER_CORE)
     threading.Thread(target=_end_with_input, daemon=True).start()
     gc.collect()
-    gc.freeze()  # as servers do in production, and every subject alike
+    gc.freeze()  # as servers do in production; the same for all subjects
 
     def ready(address: str) -> None:
         say({"address": address, "pid": os.getpid(), **_described(subject)})
@@ -239,5 +248,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    # this module under its own name, so that there is one class Subject and not two
+    # Import the module under its own name, so that the class Subject exists only once.
     importlib.import_module("benchmarks.subject").main(sys.argv[1:])

@@ -1,4 +1,4 @@
-"""Tables of text: aligned for a terminal, or Markdown."""
+"""Tables as text: aligned for a terminal, or Markdown."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Table:
-    """Rows under a heading; all columns but the first stand at the right where they are numbers."""
+    """Rows with a heading. Columns of numbers are aligned to the right, except for the first."""
 
     title: str
     header: Sequence[str]
@@ -17,12 +17,12 @@ class Table:
     numbers: bool = True
 
     def text(self) -> str:
-        """For a terminal."""
+        """Format for a terminal."""
         lines = [self.title, *self._aligned()]
         return "\n".join([*lines, f"  {self.note}"] if self.note else lines)
 
     def markdown(self) -> str:
-        """For a page."""
+        """Format as Markdown."""
         marks = ["---", *["--:" if self.numbers else "---"] * (len(self.header) - 1)]
         lines = [f"### {self.title}", ""]
         lines += [f"| {' | '.join(cells)} |" for cells in (self.header, marks, *self.rows)]
@@ -41,7 +41,7 @@ class Table:
 
 
 def times(ratio: float | None) -> str:
-    """A ratio with three digits that count, such as ``1.05x``."""
+    """A ratio with three significant digits, such as ``1.05x``."""
     if ratio is None:
         return "-"
     digits = 0 if ratio >= 99.5 else 1 if ratio >= 9.95 else 2 if ratio >= 0.0995 else 3
@@ -49,7 +49,7 @@ def times(ratio: float | None) -> str:
 
 
 def number(value: float | None) -> str:
-    """A figure with three digits that count, and thousands apart."""
+    """A number with three significant digits and separators for thousands."""
     if value is None:
         return "-"
     return f"{value:,.0f}" if value >= 99.5 else f"{value:.1f}" if value >= 9.95 else f"{value:.2f}"

@@ -1,4 +1,4 @@
-"""Programs whose output may go to a reader that has enough of it before the end, as `head` does."""
+"""Run a program whose output may be closed before its end, as by `head`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ READER_GONE = 141
 
 
 def run(main: Callable[[], int | None]) -> NoReturn:
-    """Run a program, and exit with what it returns; quietly where nobody reads its output any more."""
+    """Run a program and exit with what it returns, without an error when its output was closed."""
     code: int | None = READER_GONE
     try:
         code = main()

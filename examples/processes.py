@@ -18,7 +18,7 @@ _LAST_LINES = 15
 
 
 class ServerFailed(RuntimeError):
-    """A server process ended that nobody had told to, or is not ready. The message has what it said last."""
+    """A server process ended by itself, or is not ready in time. The message has its last lines."""
 
 
 class ServerProcess:

@@ -1,10 +1,10 @@
-"""The pytest plugin: tests that are scenarios, played with many seeds, and fixtures for services without a network.
+"""The pytest plugin: runs simulated tests with many seeds, and has fixtures for services without a network.
 
-An async test that takes `simulation` is a scenario and runs on a simulated cluster; one that takes `virtual_clock` runs
-on a loop in virtual time. For pytest and its other plugins both are plain tests.
+An async test with the fixture `simulation` is a scenario and runs on a simulated cluster. One with `virtual_clock` runs
+on an event loop in virtual time. To pytest and its other plugins, both look like synchronous tests.
 
-Every project that has rpcfw installed loads this. So nothing of rpcfw is imported before one of its fixtures is used,
-and a project's own fixture or mark of the same name stays what it is.
+pytest loads this plugin in every project that has rpcfw installed. So rpcfw itself is imported only when a fixture is
+used, and a project's own fixtures or marks of the same names take precedence.
 """
 
 from __future__ import annotations
@@ -25,16 +25,13 @@ if TYPE_CHECKING:
     from rpcfw.testing.simulation import Simulation
     from rpcfw.testing.virtual_clock import VirtualClock
 
-TIMELINE_LINES = 200
-"""How much of the timeline a failure shows: its end, where it failed."""
-
 InMemory: TypeAlias = "Callable[..., AbstractAsyncContextManager[Client]]"
 
 _SIMULATION, _CLOCK = "simulation", "virtual_clock"
 _FIXTURES = (_SIMULATION, _CLOCK, "rpcfw_memory", "rpcfw_registry")
 _MARK = "seeds"
 _played = pytest.StashKey["Simulation"]()
-"""The simulation that a test has played last."""
+"""The simulation that the test ran last."""
 
 
 # ------------------------------------------------------------------------------------------------ settings
@@ -47,37 +44,34 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rpcfw-seeds",
         type=int,
         metavar="N",
-        help="play tests marked `seeds` with N seeds each, whatever they say",
+        help="run each test marked `seeds` with N seeds, whatever its mark says",
     )
-    group.addoption(
-        "--rpcfw-seed", type=int, metavar="SEED", help="play tests that take a simulation with this one seed"
-    )
+    group.addoption("--rpcfw-seed", type=int, metavar="SEED", help="run simulated tests with this seed only")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse a number of seeds that would test nothing."""
+    """Refuse a number of seeds below 1."""
     count: int | None = config.getoption("rpcfw_seeds")
     if count is not None and count < 1:
-        raise pytest.UsageError(f"--rpcfw-seeds {count} plays nothing: give at least 1")
+        raise pytest.UsageError(f"--rpcfw-seeds {count} runs nothing: give at least 1")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
-    """Declare the mark before tests are imported, unless the project has such a mark or fixture of its own."""
+    """Declare the mark before tests are imported, unless the project has a mark or fixture of that name."""
     config = session.config
     declared = any(line.startswith(_MARK) for line in config.getini("markers"))
-    plugins = [
-        getattr(plugin, "__dict__", {}) for plugin in config.pluginmanager.get_plugins()
-    ]  # conftests too
+    # conftest modules too
+    plugins = [getattr(plugin, "__dict__", {}) for plugin in config.pluginmanager.get_plugins()]
     if not declared and all(names.get(_SIMULATION, simulation) is simulation for names in plugins):
         config.addinivalue_line(
             "markers",
-            f"{_MARK}(count, first=0): play this test, which takes `{_SIMULATION}`, once with each of so many seeds",
+            f"{_MARK}(count, first=0): run this test, which takes `{_SIMULATION}`, with this number of seeds",
         )
 
 
 def _seeds_of(item: pytest.Item) -> Sequence[int]:
-    """The seeds that a test is to be played with."""
+    """The seeds with which to run a test."""
     only: int | None = item.config.getoption("rpcfw_seed")
     if only is not None:
         return [only]
@@ -90,7 +84,7 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
         count, first = 0, 0
     if count < 1:
         pytest.fail(
-            f"{mark} plays nothing; write @pytest.mark.{_MARK}(100) or @pytest.mark.{_MARK}(100, first=5000)",
+            f"{mark} runs nothing; write @pytest.mark.{_MARK}(100) or @pytest.mark.{_MARK}(100, first=5000)",
             pytrace=False,
         )
     count = item.config.getoption("rpcfw_seeds") or count
@@ -106,7 +100,7 @@ def _read(count: int, first: int = 0) -> tuple[int, int]:
 
 @pytest.fixture
 def rpcfw_memory() -> InMemory:
-    """What serves implementations in memory and gives a client of them, entered with ``async with``: `in_memory`."""
+    """The context manager `in_memory`: serves implementations in memory and returns a client for them."""
     from rpcfw.testing.memory import in_memory
 
     return in_memory
@@ -114,7 +108,10 @@ def rpcfw_memory() -> InMemory:
 
 @pytest.fixture
 def rpcfw_registry() -> FakeRegistry:
-    """Gives registries in memory that share a store: call it once for each server, client or simulated host."""
+    """A function that makes in-memory registries with a shared store.
+
+    Call it once for each server, client or simulated host.
+    """
     from rpcfw.testing.fake_registry import FakeRegistry
 
     return FakeRegistry()
@@ -122,14 +119,15 @@ def rpcfw_registry() -> FakeRegistry:
 
 @pytest.fixture
 def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
-    """A simulated cluster that has not run yet, with the seed of ``--rpcfw-seed`` or 0.
+    """A simulated cluster that has not run yet. Its seed is that of ``--rpcfw-seed``, or 0.
 
-    An async test that takes it is a scenario: it runs on the cluster. One marked `seeds` gets a new cluster for each.
+    An async test with this fixture is a scenario and runs on the cluster. With the mark `seeds`, it gets a new cluster
+    for each seed.
     """
     item: pytest.Function = request.node
     if _makes_its_own(item):
         _refuse_others(item)
-        yield None  # type: ignore[misc]  # the test is given others
+        yield None  # type: ignore[misc]  # the test gets new ones
         return
     from rpcfw.testing.simulation import Simulation
 
@@ -141,7 +139,10 @@ def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
 
 @pytest.fixture
 def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
-    """Time that takes no time: an async test that takes it runs in that time, another one calls its `run`."""
+    """Virtual time, in which waiting takes no real time.
+
+    An async test with this fixture runs in it; a synchronous one calls its `run`.
+    """
     from rpcfw.testing.virtual_clock import VirtualClock
 
     clock = VirtualClock(_seeds_of(request.node)[0])
@@ -150,7 +151,7 @@ def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
 
 
 def _refuse_others(item: pytest.Function) -> None:
-    """Another fixture would keep the cluster of one seed."""
+    """Refuse other fixtures that use the simulation, as they would keep the cluster of the first seed."""
     definitions: Mapping[str, Sequence[Any]] = item._fixtureinfo.name2fixturedefs
     others = [name for name, found in definitions.items() if found and _SIMULATION in found[-1].argnames]
     if others:
@@ -166,14 +167,14 @@ def _refuse_others(item: pytest.Function) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
-    """Hide from other plugins that a simulated test is async: they would give it loops of theirs."""
+    """Hide from other plugins that a simulated test is async, as they would run it on their own event loop."""
     _take_over(metafunc.definition)
     return (yield)
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """The same for what becomes of it; last, so that other plugins see it done."""
+    """Do the same for collected items, after all other plugins."""
     made = yield
     for item in made if isinstance(made, list) else [made]:
         if isinstance(item, pytest.Function):
@@ -182,7 +183,7 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
 
 
 def _take_over(item: pytest.Function) -> None:
-    """Make a plain function of a simulated test."""
+    """Replace a simulated test by a synchronous function."""
     test = item.obj
     if _makes_its_own(item):
         play = functools.partial(_play_seeds, item, test)
@@ -200,14 +201,14 @@ def _take_over(item: pytest.Function) -> None:
 
 
 def _makes_its_own(item: pytest.Function) -> bool:
-    """Whether a test is played by this plugin, which makes the simulations it is given."""
+    """Whether this plugin runs the test, and makes a simulation for each seed."""
     if not _takes(item, _SIMULATION):
         return False
     return inspect.iscoroutinefunction(_test_of(item)) or item.get_closest_marker(_MARK) is not None
 
 
 def _takes(item: pytest.Function, name: str) -> bool:
-    """Whether a test has the fixture of that name as a parameter, and it is the one of this plugin."""
+    """Whether a test has a fixture of this name as a parameter, and it is this plugin's."""
     fixtures = item._fixtureinfo
     return (
         name in fixtures.argnames
@@ -217,7 +218,7 @@ def _takes(item: pytest.Function, name: str) -> bool:
 
 
 def _is_ours(definitions: Sequence[Any] | None) -> bool:
-    """Whether the last of these, which counts, is of this plugin."""
+    """Whether the fixture definition that takes precedence, the last one, is this plugin's."""
     return definitions is not None and bool(definitions) and definitions[-1].func.__module__ == __name__
 
 
@@ -227,7 +228,7 @@ def _test_of(item: pytest.Function) -> Callable[..., Any]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Refuse a mark that would do nothing, where the test is one of rpcfw's."""
+    """Refuse the mark `seeds` on a test where it has no effect."""
     marked = any(mark.name == _MARK for mark in item.own_markers)
     if not marked or not isinstance(item, pytest.Function) or _makes_its_own(item):
         return
@@ -244,7 +245,7 @@ def _play_in_time(test: Callable[..., Any], arguments: Mapping[str, Any]) -> Non
 
 
 def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
-    """Play a test with one seed after the other, until one fails."""
+    """Run a test with each seed until one fails."""
     from rpcfw.testing.scenario import many_runs
 
     seeds = _seeds_of(item)
@@ -292,26 +293,26 @@ def _command(item: pytest.Item, seed: int) -> str:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the seed and the timeline to the report of a failure, and leave out what its reader did not write."""
+    """Add the seed and the timeline to the report of a failure, and hide rpcfw's own stack frames."""
     if call.excinfo is not None:
         _hide_ways_of_calls()
     report = yield
     played = item.stash.get(_played, None)
     if call.when == "call" and report.failed and played is not None:
-        from rpcfw.testing.timeline import as_text
+        from rpcfw.testing.timeline import FAILURE_LINES, as_text
 
         told = f"seed {played.seed}; to replay it: {_command(item, played.seed)}\n\n"
         faults = played.faults()
         if faults:
             told += f"faults:\n{faults}\n\n"
-        report.sections.append(("rpcfw simulation", told + as_text(played.trace, last=TIMELINE_LINES)))
+        report.sections.append(("rpcfw simulation", told + as_text(played.trace, last=FAILURE_LINES)))
     if call.when == "teardown" and played is not None:
         del item.stash[_played]
     return report
 
 
 def _hide_ways_of_calls() -> None:
-    """Show where a test made the call that failed, and not its way through rpcfw; ``--full-trace`` shows that, too."""
+    """Hide the stack frames between a test's call and the error. ``--full-trace`` shows them."""
     if (errors := sys.modules.get("rpcfw.errors")) is None:
         return
 

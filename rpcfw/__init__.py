@@ -10,11 +10,12 @@ Serve an implementation with `serve` or ``rpcfw run``; call it through `connect`
 from typing import TYPE_CHECKING, Any
 
 from rpcfw.blocking import BlockingClient, BlockingStub
-from rpcfw.call import Call, Handler, Metadata, Middleware, Route, current_call, detached, set_reply_metadata
+from rpcfw.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
+from rpcfw.call_route import CallRoute, Route
 from rpcfw.client import Client, connect
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, Event, EventKind
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, InterfaceError, Origin, Redirect, RpcError, ServiceError
@@ -30,16 +31,17 @@ from rpcfw.interface import (
     service,
     spec_of,
 )
-from rpcfw.membership import Membership, register
+from rpcfw.metadata import Metadata
 from rpcfw.observer import ObservedCall, Observer, RefusedRequest, Side
 from rpcfw.offload import in_process, in_thread
 from rpcfw.principal import Principal
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.server import Limits, Server, serve
+from rpcfw.service_registration import Membership, ServiceRegistration, register
 from rpcfw.skeleton import Skeleton
 from rpcfw.stub import Stub, with_options
 from rpcfw.transport import TlsConfig
-from rpcfw.wire.handshake import Settings
+from rpcfw.wire.handshake import ConnectionLimits, Settings
 
 if TYPE_CHECKING:
     from rpcfw import naming as naming
@@ -52,9 +54,12 @@ __all__ = [
     "BlockingStub",
     "Call",
     "CallKind",
+    "CallRoute",
     "Client",
+    "ClusterEvent",
     "ClusterOptions",
     "Code",
+    "ConnectionLimits",
     "ConnectionOptions",
     "Dispatcher",
     "Endpoint",
@@ -84,6 +89,7 @@ __all__ = [
     "ServerContext",
     "ServerProtocol",
     "ServiceError",
+    "ServiceRegistration",
     "ServiceSpec",
     "Settings",
     "Side",

@@ -1,7 +1,7 @@
-"""The client for code that is not asynchronous: scripts, notebooks, synchronous web applications.
+"""The client for synchronous code: scripts, notebooks, synchronous web applications.
 
-A client's event loop runs in a thread of its own; its stubs may be used from any number of threads. Each call waits
-for its result there and costs two switches of threads, so asynchronous code should use the asynchronous stubs.
+Its event loop runs in a separate thread, and any number of threads may use its stubs. Each call costs two thread
+switches, so asynchronous code should use the asynchronous client.
 """
 
 from __future__ import annotations
@@ -20,46 +20,50 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from msgspec import UNSET, UnsetType
 
+from rpcfw.argument_checks import explains_names
 from rpcfw.balancer import Balancer
-from rpcfw.call import MetadataChanges, Middleware, Route
+from rpcfw.call import Middleware
+from rpcfw.call_route import CallRoute
 from rpcfw.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw.client import connect as connect_async
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.interface import MethodSpec, ServiceSpec, spec_of, specs_of
+from rpcfw.metadata import MetadataChanges
 from rpcfw.middleware import Retry
-from rpcfw.mistakes import explains_names
 from rpcfw.observer import Observer
 from rpcfw.registry import Registry
 from rpcfw.stub import Stub, bind_arguments
 from rpcfw.thread_streams import Feed, Pipe
 from rpcfw.transport import Transport
 
+__all__ = ["BlockingClient", "BlockingStub", "connect"]
+
 T = TypeVar("T")
 
 
 class BlockingClient:
-    """A client whose loop runs in a thread of its own, started at the first call. Use it as ``with``.
+    """A client for synchronous code. Its event loop runs in a thread, which the first call starts. Use it as ``with``.
 
-    Safe for many threads. One that was used before a fork is of no use in the child, which lacks its thread: make a new
-    one there.
+    It is thread-safe. After a fork, make a new client in the child process, which does not have the thread.
     """
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._pid: int | None = None  # of the process that uses it
+        self._pid: int | None = None  # the process that uses it
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
 
     def __del__(self) -> None:
-        loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)  # __init__ may have failed
+        # It is missing if __init__ has failed.
+        loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)
         if loop is None or self._pid != os.getpid():
             return
-        with contextlib.suppress(RuntimeError):  # at the end of the process its thread may be gone
+        with contextlib.suppress(RuntimeError):  # at the end of the process the thread may be gone
             loop.call_soon_threadsafe(_end_soon, loop, self.client)
         message = f"unclosed {self!r}: use it as `with`, or close it"
         warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
@@ -68,22 +72,22 @@ class BlockingClient:
         return f"<Blocking{repr(self.client)[1:]}"
 
     def stub(self, interface: type) -> Any:
-        """A blocking stub of an interface without a generated file. Generate one to have its methods typed."""
+        """A blocking stub for an interface, made at run time. For typed methods, generate a stub with ``rpcfw gen``."""
         return _stub_class(interface)(self)
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine on the client's loop and wait for it. Interrupting the wait (Ctrl-C) cancels it."""
+        """Run a coroutine on the client's loop and wait for the result. Interrupting the wait (Ctrl-C) cancels it."""
         return self.result(self.start(make))
 
     def start(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
-        """Run a coroutine on the client's loop. Raises RpcError where waiting for it could never end."""
+        """Start a coroutine on the client's loop. Raises RpcError if waiting for it would deadlock."""
         self._check_process()
-        with self._lock:  # so that it has begun before `close` ends what has
+        with self._lock:  # so that `close` cannot come between
             loop = self._running_loop()
             return asyncio.run_coroutine_threadsafe(make(), loop)
 
     def result(self, future: Future[T]) -> T:
-        """Wait for what `start` has begun. Raises RpcError UNAVAILABLE when the client is closed meanwhile."""
+        """Wait for the result of `start`. Raises RpcError UNAVAILABLE if the client is closed meanwhile."""
         try:
             return future.result()
         except CancelledError:
@@ -95,13 +99,13 @@ class BlockingClient:
             raise
 
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The client's loop, started if need be. Raises RpcError where waiting for it could never end."""
+        """The client's loop, which is started if necessary. Raises RpcError if waiting for it would deadlock."""
         self._check_process()
         with self._lock:
             return self._running_loop()
 
     def _check_process(self) -> None:
-        """Refuse to work in a forked child, before the lock is taken: another thread may have held it at the fork."""
+        """Raise an error in a forked process. Runs before the lock is taken: a thread may have held it at the fork."""
         if self._pid is None:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
@@ -123,10 +127,10 @@ class BlockingClient:
     def close(self) -> None:
         """Close the connections and end the thread. Calls in progress fail with UNAVAILABLE. May be called again.
 
-        An iterable that blocks while a call reads from it is left alone, in its thread, which ends with the process.
+        If a call is reading from an iterable that blocks, that thread is not ended. It ends with the process.
         """
         if self._pid not in (None, os.getpid()):
-            return  # it is the parent's
+            return  # the client belongs to the parent process
         if threading.current_thread() is self._thread:
             raise _misused("closing a client on its own loop would wait for itself")
         with self._lock:
@@ -158,12 +162,12 @@ class BlockingClient:
 
 
 def _end_soon(loop: asyncio.AbstractEventLoop, client: Client) -> None:
-    """On the loop of a client that was not closed: do so, and end the thread."""
+    """Close a client that was garbage collected, and end its thread."""
     loop.create_task(client.close()).add_done_callback(lambda _: loop.stop())
 
 
 class BlockingStub:
-    """Base of generated blocking stubs. Cheap to make, safe for many threads at a time."""
+    """Base class of generated blocking stubs. It is cheap to make, and thread-safe."""
 
     service: ClassVar[ServiceSpec]
 
@@ -178,9 +182,9 @@ class BlockingStub:
         timeout_s: float | None = None,
         metadata: MetadataChanges | None = None,
         reply_metadata: dict[str, str | bytes] | None = None,
-        route: Route | None = None,
+        route: CallRoute | None = None,
     ) -> Self:
-        """A copy of this stub whose calls carry these options; see `Stub.with_options`."""
+        """A copy of this stub with these options for its calls; see `Stub.with_options`."""
         stub = copy.copy(self)
         stub._stub = self._stub.with_options(
             timeout_s=timeout_s, metadata=metadata, reply_metadata=reply_metadata, route=route
@@ -197,7 +201,7 @@ class BlockingStub:
         return result
 
     def _upload(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Any:
-        """Make a call that reads a stream of the caller's, and get the items for it while waiting."""
+        """Make a call with a stream argument, and iterate over the caller's items in this thread while waiting."""
         arguments, feed = _with_stream(method, arguments)
 
         async def call() -> Any:
@@ -214,9 +218,9 @@ class BlockingStub:
         return self._client.result(calling)
 
     def _stream(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Iterator[T]:  # pyright: ignore[reportInvalidTypeVarUse]
-        """Make a call whose reply is a stream; a few items are fetched ahead of the caller.
+        """Make a call whose result is a stream. A few items are fetched ahead.
 
-        The caller's own stream is read in a thread of its own: it may wait for what comes of the reply.
+        A stream argument is read in another thread, since it may depend on items of the result.
         """
         pipe = Pipe(self._client.loop())
         arguments, _ = _with_stream(method, arguments, in_thread=True)
@@ -238,7 +242,7 @@ class BlockingStub:
 def _with_stream(
     method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False
 ) -> tuple[tuple[Any, ...], Feed | None]:
-    """The arguments with the caller's stream as an async one, and what feeds that; None where it was one before."""
+    """Convert a stream argument to an async iterator. Gives the arguments, and the `Feed`, or None if there is none."""
     for index, parameter in enumerate(method.parameters):
         if parameter.is_stream and not hasattr(arguments[index], "__aiter__"):
             feed = Feed(arguments[index], in_thread=in_thread)
@@ -285,7 +289,7 @@ def connect(  # noqa: PLR0913  # the arguments of a client
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
 ) -> BlockingClient:
-    """A blocking client of the given servers; the arguments are those of `rpcfw.connect`.
+    """A blocking client of the given servers. The arguments are those of `rpcfw.connect`.
 
     with rpcfw.blocking.connect("tcp://127.0.0.1:7000") as client:
         orders = OrdersBlockingStub(client)

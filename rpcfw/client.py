@@ -1,4 +1,4 @@
-"""The client: endpoints or a registry, middleware and a balancer wired into one handler, and the lifetime of it all."""
+"""The client: endpoints or a registry, middleware and a balancer are wired into one handler, and closed together."""
 
 from __future__ import annotations
 
@@ -13,20 +13,7 @@ from typing import Self, TypeVar
 
 from msgspec import UNSET, UnsetType
 
-from rpcfw.balancer import Balancer, PowerOfTwo
-from rpcfw.call import Handler, Middleware, chain, check_timeout
-from rpcfw.chance import new_rng
-from rpcfw.cluster.cluster import Cluster
-from rpcfw.cluster.events import EventKind
-from rpcfw.cluster.node import Node
-from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.channel import Channel, ConnectionOptions, Shared
-from rpcfw.connection.datagram import DatagramChannel
-from rpcfw.crash_points import around_attempts
-from rpcfw.endpoint import SCHEMES, Endpoint, plain_url
-from rpcfw.interface import spec_of
-from rpcfw.middleware.retry import Retry, retries_in_stack
-from rpcfw.mistakes import (
+from rpcfw.argument_checks import (
     check_instance,
     check_mapping,
     check_middleware,
@@ -35,11 +22,26 @@ from rpcfw.mistakes import (
     explains_names,
     shown,
 )
+from rpcfw.balancer import Balancer, PowerOfTwo
+from rpcfw.call import Handler, Middleware, chain, check_timeout
+from rpcfw.cluster.cluster import Cluster
+from rpcfw.cluster.events import EventKind
+from rpcfw.cluster.node import Node
+from rpcfw.cluster.options import ClusterOptions
+from rpcfw.connection.channel import Channel
+from rpcfw.connection.connector import Shared
+from rpcfw.connection.datagram import SCHEME, DatagramChannel, channel_to, has_transport
+from rpcfw.connection.options import ConnectionOptions
+from rpcfw.crash_points import around_attempts
+from rpcfw.endpoint import SCHEMES, Endpoint, plain_url
+from rpcfw.interface import spec_of
+from rpcfw.middleware.retry import Retry, retries_in_stack
 from rpcfw.observation import attached, check_observers
 from rpcfw.observer import Observer
 from rpcfw.quick_looks import ClientObservers
 from rpcfw.registry import Registry, is_registry_url, open_registry
 from rpcfw.registry.opening import near_scheme, registry_schemes
+from rpcfw.rng import new_rng
 from rpcfw.stub import make_stub, wrong_loop
 from rpcfw.transport import Transport, default_transports
 
@@ -99,7 +101,7 @@ class Client:
         options = options or ConnectionOptions()
         self._shared = Shared(options, rng)
         if isinstance(found, list) and len(found) == 1 and cluster is None:
-            self._sole = self._channel(found[0])
+            self._sole = channel_to(found[0], self._transports, self._shared)
             bottom: Handler = self._sole
         else:
             self._cluster = Cluster(
@@ -130,9 +132,8 @@ class Client:
             return
         if not loop.is_closed():
             release = functools.partial(_release, loop, self._sole, self._cluster, self._own_registry)
-            loop.call_soon_threadsafe(
-                release, context=self._context
-            )  # the garbage collector runs in any thread
+            # the garbage collector runs in any thread
+            loop.call_soon_threadsafe(release, context=self._context)
         if self.is_callers:
             message = f"unclosed {self!r}: use it as `async with`, or await its close()"
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
@@ -163,7 +164,7 @@ class Client:
 
     @property
     def event_counts(self) -> Mapping[tuple[EventKind, str], int]:
-        """How often what happened to which endpoint, since the client was made: for metrics."""
+        """The number of events by kind and endpoint, since the client was made: for metrics."""
         return {} if self._cluster is None else self._cluster.counts
 
     def watch(self, interface: type) -> None:
@@ -173,7 +174,7 @@ class Client:
             self._cluster.watch(spec_of(interface).name)
 
     async def ready(self, interface: type, nodes: int = 1) -> None:
-        """Wait until so many servers of an interface can be called. Give it a limit by `asyncio.timeout`.
+        """Wait until this number of servers of an interface can be called. Give it a limit by `asyncio.timeout`.
 
         A program that starts may wait for its servers so, and a test for all of them. A client of a single endpoint
         connects to it, and raises RpcError UNAVAILABLE when that fails.
@@ -239,17 +240,12 @@ class Client:
             _check_scheme(server)
         endpoints = [Endpoint.parse(endpoint) for endpoint in source]
         for endpoint in endpoints:
-            if endpoint.scheme not in self._transports and endpoint.scheme != "udp":
-                known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, "udp"]))
+            if not has_transport(endpoint, self._transports):
+                known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, SCHEME]))
                 raise ValueError(
                     f"{endpoint} needs a transport for {endpoint.scheme}://; this client has {known}"
                 )
         return endpoints
-
-    def _channel(self, endpoint: Endpoint) -> Channel | DatagramChannel:
-        if endpoint.scheme == "udp":
-            return DatagramChannel(endpoint)
-        return Channel(endpoint, self._transports[endpoint.scheme], self._shared)
 
 
 def _stack(
@@ -284,11 +280,11 @@ def _release(
     cluster: Cluster | None,
     registry: Registry | None,
 ) -> None:
-    """Close what a client had that nobody has any more. Calls of it that have begun, or are about to, still end."""
+    """Close the connections of a client that was dropped without `close`, after its last calls."""
     if isinstance(sole, Channel):
         sole.let_go()
         return
-    after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # so long a call may wait for a node
+    after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # a call may wait for a node that long
 
     def look() -> None:
         if cluster is not None and any(node.in_flight for node in cluster.nodes):
@@ -322,14 +318,14 @@ def connect(  # noqa: PLR0913  # the arguments of a client
         servers: one registry, by URL or as an object, or the endpoints of servers that serve the same services. A
             registry given by URL is closed with the client, one given as an object is not.
         timeout_s: for unary calls where neither the interface nor the caller says otherwise; None for no limit.
-        balancer: picks the node of each call; `PowerOfTwo` unless given.
+        balancer: picks the node of each call; by default `PowerOfTwo`.
         middleware: wraps every call, the first outermost. The retries stand under it.
         retry: makes failed calls again; by default `Retry()`, None for no retries. Where it is not given, a `Retry`
             among the middleware takes its place, and an empty list of middleware means no retries either.
         options: how connections are kept, and sizes.
-        transports: by scheme; the standard ones unless given. A registry cannot lead to any other: a client that is
+        transports: by scheme; by default the standard ones. A registry cannot lead to any other: a client that is
             given only ``tls`` never speaks without it.
-        cluster: how several nodes are watched and chosen. A single endpoint is called without any of it unless given.
+        cluster: how several nodes are watched and chosen. By default, a single endpoint is called without any of it.
         observers: are told of each call, and of each attempt at it; see `Observer`.
 
     Raises:
@@ -375,14 +371,14 @@ def _check_scheme(server: object) -> None:
     near = near_scheme(server, [*SCHEMES, *registries])
     host, _, port = server.rpartition(":")
     if near:
-        mend = f"; did you mean {near}://?"
+        fix = f"; did you mean {near}://?"
     elif "://" not in server and host and port.isdigit():
-        mend = f"; write tcp://{server}"
+        fix = f"; write tcp://{server}"
     else:
-        mend = ""
+        fix = ""
     raise ValueError(
         f"{server!r} is neither an endpoint nor a registry: start it with one of {_listed(SCHEMES)} for a server, "
-        f"or {_listed(registries)} for a registry{mend}"
+        f"or {_listed(registries)} for a registry{fix}"
     )
 
 

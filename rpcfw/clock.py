@@ -1,4 +1,4 @@
-"""The date, for what is agreed with others by it, such as the end of a token; all else asks the loop for its time."""
+"""The wall clock, for times that are shared with others, such as the expiry of a token."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from collections.abc import Callable
 
 
 def wall_clock() -> float:
-    """Seconds since 1970, as the running loop has it if it has a date of its own."""
+    """Seconds since 1970. A simulated loop has its own date."""
     told: Callable[[], float] = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
     return told()

@@ -9,6 +9,8 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Any
 
+__all__ = ["crash_point"]
+
 HOST: ContextVar[Any] = ContextVar("rpcfw_sim_host", default=None)
 """The simulated host that the running code belongs to; `rpcfw.testing.clock` sets it."""
 

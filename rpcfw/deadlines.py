@@ -1,7 +1,7 @@
-"""Deadlines of all calls of a connection, kept by one timer instead of one for each call.
+"""Watches the deadlines of all calls of a connection with a single timer.
 
-The timer stands at the earliest deadline seen; when it fires, all calls are looked at once. With many calls the looks
-are spaced out, so that they take a small share of the time however the deadlines are spread.
+The timer is set to the earliest deadline. When it fires, all calls are checked. With many calls, checks are spaced out,
+so that they take a small share of the time.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ import math
 from collections.abc import Callable, Iterable
 
 LATE_S = 0.05
-"""What is later than this was held up: by a computation on the loop, a stopped process, a paused machine."""
+"""A timer that is late by more than this was delayed by a blocked loop, a stopped process or a paused machine."""
 _S_PER_ENTRY = 5e-6
-"""At least so much time per call in progress lies between two looks: 1,000 calls are looked at every 5 ms at most."""
+"""The minimum time between two checks, per call in progress: 1,000 calls are checked at most every 5 ms."""
 
 
 _READING_S = 0.1
-"""After a pause of this process, replies that came in time are read for so long before any call is given up."""
+"""After a delay, replies that have arrived in time are read for this long before calls are ended."""
 
 
 class Deadlines:
-    """Calls `expire(stream)` for each stream whose deadline has passed.
+    """Calls `expire(stream)` for each call whose deadline has passed.
 
     Args:
-        loop: whose clock the deadlines are on.
-        entries: gives (stream, deadline) of every call in progress.
-        expire: called for each that is over; may remove it.
+        loop: the deadlines are times of its clock.
+        entries: gives (stream, deadline) for each call in progress.
+        expire: called for each expired call; may remove it.
     """
 
     __slots__ = ("_context", "_entries", "_expire", "_is_reading", "_loop", "_timer", "next_look")
@@ -43,17 +43,17 @@ class Deadlines:
         self._expire = expire
         self._timer: asyncio.TimerHandle | None = None
         self._context = contextvars.copy_context()
-        """The connection's own: the timer would keep that of whichever call set it, from look to look."""
+        """The connection's context. Otherwise the timer would keep the context of the call that set it."""
         self._is_reading = False
         self.next_look = math.inf
 
     def watch(self, deadline: float) -> None:
-        """Make sure that the timer stands no later than a deadline. Callers skip this when it is after `next_look`."""
+        """Make sure that the timer fires by a deadline. Callers skip this when the deadline is after `next_look`."""
         if deadline < self.next_look:
             if self._timer is not None:
                 self._timer.cancel()
             self.next_look = deadline
-            self._timer = self._loop.call_at(deadline, self._look, context=self._context)
+            self._timer = self._loop.call_at(deadline, self._check, context=self._context)
 
     def close(self) -> None:
         """Stop the timer."""
@@ -62,7 +62,7 @@ class Deadlines:
             self._timer = None
         self.next_look = math.inf
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         now = self._loop.time()
         is_late = now - self.next_look > LATE_S
         self._timer, self.next_look = None, math.inf

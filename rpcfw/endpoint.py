@@ -1,7 +1,7 @@
-"""An endpoint: where a service can be reached, written as a URL.
+"""`Endpoint`, the address of a server, written as a URL.
 
 ``tcp://127.0.0.1:7000``, ``tls://host:7443?ca=ca.pem``, ``unix:///run/shop.sock``, ``mem://shop``, ``udp://127.0.0.1:7001``.
-The query holds the weight and labels a balancer may use (``?weight=3&zone=a``) and a transport's own options.
+The query has the weight and labels for balancers and routers (``?weight=3&zone=a``) and options of the transport.
 """
 
 from __future__ import annotations
@@ -13,20 +13,21 @@ from types import MappingProxyType
 from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp")
-_WITH_PORT = ("tcp", "tls", "udp")
+NETWORK_SCHEMES = ("tcp", "tls", "udp")
+"""Those with a host and a port."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One address of one server.
+    """An address of a server.
 
     Attributes:
-        scheme: the transport: one of `SCHEMES`.
+        scheme: the transport, one of `SCHEMES`.
         host: host name or IP address; empty for ``unix``; the name for ``mem``.
-        port: 0 asks the system for a free one when listening; always 0 for ``unix`` and ``mem``.
-        path: the socket's path for ``unix``, else empty.
+        port: when listening, 0 asks the system for a free port. Always 0 for ``unix`` and ``mem``.
+        path: the path of the socket for ``unix``, otherwise empty.
         weight: relative share of calls, 0 or more; 100 is usual.
-        labels: everything else in the query (zone, tag, transport options).
+        labels: everything else in the query: zone, tag, options of the transport.
     """
 
     scheme: str
@@ -38,7 +39,7 @@ class Endpoint:
 
     @classmethod
     def parse(cls, url: str | Endpoint) -> Endpoint:
-        """Read a URL. Raises ValueError that names the URL and the mend."""
+        """Read a URL. Raises ValueError that names the URL and how to fix it."""
         if isinstance(url, Endpoint):
             return url
         if not isinstance(url, str):
@@ -57,7 +58,7 @@ class Endpoint:
                 else ""
             )
             raise ValueError(f"{url!r}: {error}; a port is a number from 0 to 65535{hint}") from None
-        if parts.scheme in _WITH_PORT and (not parts.hostname or port is None):
+        if parts.scheme in NETWORK_SCHEMES and (not parts.hostname or port is None):
             raise ValueError(f"{url!r} lacks a host or a port: write {parts.scheme}://127.0.0.1:7000")
         if parts.scheme == "unix" and (parts.netloc or not parts.path):
             raise ValueError(
@@ -75,7 +76,7 @@ class Endpoint:
 
     @property
     def address(self) -> str:
-        """The URL without its query: what identifies the endpoint in logs, tables and errors."""
+        """The URL without its query. It identifies the endpoint in logs, tables and errors."""
         if self.scheme == "unix":
             return f"unix://{quote(self.path)}"
         if self.scheme == "mem":
@@ -89,7 +90,7 @@ class Endpoint:
 
 
 def plain_url(text: str) -> str:
-    """A URL without the spaces, line ends and quotes that settings leave around it, and its scheme in lower case."""
+    """A URL without surrounding spaces, line ends and quotes, as settings may have, and with a lower-case scheme."""
     url = text.strip()
     if len(url) > 1 and url[0] == url[-1] and url[0] in "\"'":
         url = url[1:-1].strip()
@@ -98,6 +99,6 @@ def plain_url(text: str) -> str:
 
 
 def without_password(url: str) -> str:
-    """A URL as messages and logs may show it: the password of its user and those among its options are left out."""
+    """A URL for messages and logs, with passwords replaced by ``***``."""
     url = re.sub(r"(://[^:/?#@]*):[^?#]*@", r"\1:***@", url, count=1)
     return re.sub(r"(password=)[^&#]*", r"\1***", url)

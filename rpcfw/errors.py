@@ -1,7 +1,7 @@
-"""The errors of a remote call: a closed set of codes, one exception that carries them, and a base for declared errors.
+"""The errors of remote calls: a closed set of codes, `RpcError`, and `ServiceError`, the base class of declared errors.
 
-Nothing here knows how an error travels; the connection translates, once. The codes are gRPC's (google.rpc.Code),
-because operators know them and gateways map onto them without loss.
+The connection encodes them. The codes are those of gRPC (google.rpc.Code), which operators know and gateways can map
+directly.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Protocol, dataclass_transform
 
 
 class Code(enum.IntEnum):
-    """Why a call did not succeed. The numbers cross the wire and never change."""
+    """Why a call has failed. The numbers are part of the protocol and never change."""
 
     CANCELLED = 1
     UNKNOWN = 2
@@ -34,20 +34,20 @@ class Code(enum.IntEnum):
 
 
 class Origin(enum.Enum):
-    """Who says that the call failed."""
+    """Where an error comes from."""
 
     LOCAL = "local"
-    """This process: the call was misused, or nothing could be sent."""
+    """This process: the call was wrong, or could not be sent."""
     CONNECTION = "connection"
-    """The road between: it broke, timed out, or the peer broke the protocol."""
+    """The connection: it broke or timed out, or the peer violated the protocol."""
     REMOTE = "remote"
-    """The other side answered with this error."""
+    """The server answered with this error."""
 
 
 class CopiedError(Exception):
-    """Base of exceptions that pickle and `copy` take as they are, whatever their `__init__` wants to be given.
+    """Base class of exceptions that can be pickled and copied, whatever the parameters of their `__init__`.
 
-    Python makes an exception again by calling its class with `args`. Where that fails, a process pool breaks.
+    By default, Python unpickles an exception by calling its class with `args`. If that fails, a process pool breaks.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -55,18 +55,18 @@ class CopiedError(Exception):
 
 
 class RpcError(CopiedError):
-    """A call failed with a code.
+    """A call has failed, with a code.
 
     Attributes:
-        code: one of the closed set `Code`.
-        message: what was wrong, with the value, and how to mend it.
-        details: further facts as plain values (str, int, float, bool, None, list, dict).
-        origin: who says so; see `Origin`.
-        executed: False when the handler surely never ran (safe to send again), None when nobody can know,
-            True when it ran.
-        endpoint: the address of the node that the call was given to last, where several were to choose from.
-        remote_traceback: the other side's traceback, only from a server in dev mode.
-        names_nodes: this process wrote addresses into it that only its own operators are to see.
+        code: why.
+        message: what was wrong, with the value, and how to fix it.
+        details: further information as plain values (str, int, float, bool, None, list, dict).
+        origin: where the error comes from.
+        executed: False if the handler certainly never ran, so that the call can be repeated; None if that is not known;
+            True if it ran.
+        endpoint: the address of the node that had the call last, for clients with several nodes.
+        remote_traceback: the server's traceback; only from a server in dev mode.
+        names_nodes: the message has addresses that only the operators of this process should see.
     """
 
     names_nodes = False
@@ -94,32 +94,32 @@ class RpcError(CopiedError):
         return f"{text}\n\nremote traceback:\n{self.remote_traceback}" if self.remote_traceback else text
 
     def __repr__(self) -> str:
-        # not from the arguments: the message may say more by now than at first
+        # not from `args`, as the message may have been extended
         return f"{type(self).__name__}({self.code}, {self.message!r})"
 
 
 class _Addressed(Protocol):
-    """An `Endpoint`, which has its place beside this module."""
+    """An `Endpoint`. Its module must not be imported here."""
 
     @property
     def address(self) -> str: ...
 
 
 REDIRECT_TO = "redirect_to"
-"""Among the details of an error: the address of the node to ask instead."""
+"""The key in an error's details for the address of the node to ask instead."""
 
 
 class Redirect(RpcError):
-    """Raised by a handler that has done nothing for a call, since another node is to take it: "not me, ask that one".
+    """Raise it in a handler to send the caller to another node, before doing anything for the call.
 
         raise rpcfw.Redirect("tcp://10.0.0.2:7000")
 
-    The client's `Retry` makes the call there, if it knows that node. Without an address it tries the other ones.
+    The client's `Retry` repeats the call there, if the client knows the node. Without an address it tries other nodes.
 
     Args:
-        to: the node's address or endpoint, as clients know it, or None where nobody can tell.
-        message: instead of the usual one.
-        retry_after_s: in so many seconds this may have changed, as after an election; the next attempt waits for it.
+        to: the node's address or endpoint, as clients know it; None if it is not known.
+        message: replaces the default message.
+        retry_after_s: the number of seconds that the next attempt should wait, for example for an election.
     """
 
     def __init__(
@@ -135,28 +135,28 @@ class Redirect(RpcError):
 
     @property
     def to(self) -> str | None:
-        """The address of the node to ask, if the server named one."""
+        """The address of the node to ask, if the error has one."""
         to = self.details.get(REDIRECT_TO)
         return to if isinstance(to, str) and to else None
 
 
 class ProtocolError(Exception):
-    """The peer sent what the wire format forbids; the connection cannot go on. The message names the rule broken."""
+    """The peer violated the wire format, so the connection is closed. The message names the rule."""
 
 
 class InterfaceError(TypeError):
-    """A service was declared wrongly. Raised while the class is decorated; names class, method, parameter and mend."""
+    """A service was declared wrongly. Raised while the class is decorated; names class, method, parameter and fix."""
 
 
 @dataclass_transform(kw_only_default=False, field_specifiers=(dataclasses.field,))
 class ServiceError(CopiedError):
-    """Base of declared errors: annotate fields, and the error arrives on the caller's side as itself.
+    """Base class of declared errors, which arrive at the caller as the same class, with their annotated fields.
 
         class OutOfStock(rpcfw.ServiceError):
             sku: str
             left: int = 0
 
-    A subclass becomes a dataclass that compares by identity, as exceptions do. List it in
+    A subclass becomes a dataclass that compares by identity, like other exceptions. List it in
     ``@rpcfw.method(raises=[OutOfStock])``; an error that is not listed arrives as `RpcError`.
     """
 
@@ -165,5 +165,5 @@ class ServiceError(CopiedError):
         dataclasses.dataclass(eq=False)(cls)
 
     def __str__(self) -> str:
-        fields = dataclasses.fields(self)  # type: ignore[arg-type]  # every subclass is made a dataclass above
+        fields = dataclasses.fields(self)  # type: ignore[arg-type]  # __init_subclass__ has made it a dataclass
         return ", ".join(f"{field.name}={getattr(self, field.name)!r}" for field in fields)

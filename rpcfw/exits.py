@@ -1,6 +1,6 @@
-"""What a handler may raise that asyncio takes for something else: a cancellation, the end of an iteration or the loop.
+"""Handles exceptions of a handler that have a special meaning for asyncio, such as StopIteration and SystemExit.
 
-It ends its call, as any exception does. The process ends by Ctrl-C, and by a signal handler that calls `sys.exit`.
+They only end the call, like any other exception. Ctrl-C, or a signal handler that calls `sys.exit`, ends the process.
 """
 
 from __future__ import annotations
@@ -19,23 +19,24 @@ EXITS = (
     asyncio.CancelledError,
     concurrent.futures.CancelledError,
 )
-"""What a thread must not hand to a future: it refuses StopIteration, whose call would never end. A task that awaits one
-of the others does not fail: it is closed or cancelled, or ends the event loop.
+"""Exceptions that a thread must not set on a future. A future refuses StopIteration, so the call would never end. The
+others do not make a waiting task fail, but close or cancel it, or end the event loop.
 """
 
 
 def ordinary(error: BaseException) -> Exception:
-    """An exception to raise from one of `EXITS`, in its place: of the same name and text, for logs and callers."""
+    """An ordinary exception with the name and text of one of `EXITS`, to raise in its place."""
     kind = type(type(error).__name__, (Exception,), {"__module__": type(error).__module__})
     made: Exception = kind(*error.args)
     return made
 
 
 def ends_process(error: BaseException) -> bool:
-    """Whether a signal raised this while a handler ran, so that it is meant for the process and not for the call."""
+    """Whether a signal caused this exception while a handler ran, so that it should end the process, not the call."""
     if not isinstance(error, SystemExit | KeyboardInterrupt):
         return False
-    if threading.current_thread() is not threading.main_thread():  # which alone runs signal handlers
+    # Signal handlers only run in the main thread.
+    if threading.current_thread() is not threading.main_thread():
         return False
     if isinstance(error, KeyboardInterrupt):
         return True
@@ -49,10 +50,9 @@ def ends_process(error: BaseException) -> bool:
 
 
 def end_process(loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-    """Raise what is meant for the process from the loop itself.
+    """Raise an exception in a callback of the loop, so that it ends the process.
 
-    An eager task begins within the read that brought its request, where uvloop takes whatever is raised for the end of
-    that link alone.
+    An eager task starts within the callback that reads its request, and there uvloop would only close the connection.
     """
     loop.call_soon(_raise, error)
 

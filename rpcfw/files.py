@@ -1,6 +1,6 @@
-"""Files as streams of bytes: read in pieces, and written as pieces come. What the disk takes, it takes in a thread.
+"""Reads and writes files as streams of pieces, with the disk access in a thread.
 
-Nothing here knows of calls: a method that streams returns `read_file`, or hands what it gets to `write_file`.
+A method can return `read_file` to send a file, and pass a received stream to `write_file`.
 """
 
 from __future__ import annotations
@@ -13,14 +13,16 @@ import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+__all__ = ["read_file", "write_file"]
+
 PIECE_BYTES = 256 * 1024
-"""As large as one frame, and as the credit of a stream."""
+"""The size of one frame, and of the credit of a stream."""
 
 
 async def read_file(
     path: str | os.PathLike[str], *, offset: int = 0, piece_bytes: int = PIECE_BYTES
 ) -> AsyncIterator[bytes]:
-    """The bytes of a file from `offset` on, in pieces. Raises OSError with the first piece if it cannot be opened."""
+    """Read a file in pieces, from `offset` on. If it cannot be opened, the first piece raises OSError."""
     file = await asyncio.to_thread(open, path, "rb")
     try:
         file.seek(offset)
@@ -33,14 +35,14 @@ async def read_file(
 async def write_file(
     path: str | os.PathLike[str], pieces: AsyncIterator[bytes], *, max_bytes: int | None = None
 ) -> int:
-    """Write a file from pieces as they come, and return its size.
+    """Write a stream of pieces to a file, and return its size.
 
-    It has its name only when all of it is there, in place of one that had that name. When the stream fails or is
-    cancelled, nothing is left. Raises OSError where the file cannot be written, or more than `max_bytes` come.
+    The file gets its name, or replaces an existing one, when it is complete. If the stream fails or is cancelled,
+    nothing is left. Raises OSError if the file cannot be written, or is larger than `max_bytes`.
     """
     path, size = Path(path), 0
     part = path.with_name(f".{secrets.token_hex(8)}.part")
-    file = open(part, "xb")  # noqa: ASYNC230, SIM115  # at once, so that a cancelled call cannot leave it behind
+    file = open(part, "xb")  # noqa: ASYNC230, SIM115  # not in a thread, so that a cancelled call cannot leave it behind
     try:
         with file:
             async for piece in pieces:

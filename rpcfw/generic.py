@@ -1,7 +1,7 @@
-"""Calls without an interface: a service as its server describes it, its messages as plain values.
+"""Calls without an interface: the server describes its service, and messages are plain values.
 
-For command lines, consoles and proxies. Nothing is checked here beyond names: the server validates what arrives, and
-what comes back is what lies on the wire (dict, list, str, bytes, numbers), without the classes it was made from.
+This is for command lines, consoles and proxies. Only names are checked here: the server validates the arguments, and
+results come back as dict, list, str, bytes and numbers, without the classes that they were made from.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from rpcfw.call import Metadata
 from rpcfw.errors import Code, RpcError, ServiceError
 from rpcfw.interface import REQUIRED, CallKind, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw.interface.fingerprint import Fingerprint, Fingerprints
+from rpcfw.metadata import Metadata
 from rpcfw.reflection import Reflection, ServiceInfo
 from rpcfw.stub import Caller, Stub, bind_arguments, make_stub, with_options
 
@@ -54,8 +54,8 @@ class GenericStub(Stub):
         async for event in orders.stream("watch", user="ada"):
             ...
 
-    Declared errors arrive as exceptions of classes made for the occasion: named and with fields as the server says,
-    but equal to no class of this program; they derive from `GenericError`.
+    Declared errors are raised as exceptions of generated classes, which have the names and fields that the server says.
+    They derive from `GenericError`, and are no classes of this program.
     """
 
     def __init__(self, client: Caller, spec: ServiceSpec) -> None:
@@ -97,7 +97,7 @@ class GenericError(Exception):
 
 
 def service_from_schema(schema: Schema) -> ServiceSpec:
-    """The description of a service that can be called, made from its schema. All values travel as they are given."""
+    """The description of a service that can be called, made from its schema. All values are sent as they are given."""
     name, definitions = schema["service"], schema["definitions"]
     fingerprints = Fingerprints(definitions)
     methods = {

@@ -1,25 +1,27 @@
-"""Whether the services of a server do well, as an ordinary service that anybody may ask or watch.
+"""`Health`, the service that reports the status of a server's services.
 
-The words and rules are those of the gRPC health checking protocol: the empty name means the whole server, `check` of an
-unknown service is NOT_FOUND, and `watch` of one says SERVICE_UNKNOWN and goes on, in case it comes.
+It follows the gRPC health checking protocol: the empty name means the whole server, `check` of an unknown service
+raises NOT_FOUND, and `watch` of one sends SERVICE_UNKNOWN and continues, in case the service is added.
 """
 
 from __future__ import annotations
 
-import asyncio
 import enum
 from collections.abc import AsyncIterator, Iterable
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import idempotent, local, service
+from rpcfw.notifier import Notifier
+
+__all__ = ["Health", "Status"]
 
 HEALTH = "rpcfw.Health"
 MAX_WATCHES = 1000
-"""So many watches of one server at a time; a stranger could open them without end."""
+"""The limit of open watches at one server, as anybody may open them."""
 
 
 class Status(enum.StrEnum):
-    """How a service does."""
+    """The status of a service."""
 
     SERVING = "SERVING"
     NOT_SERVING = "NOT_SERVING"
@@ -28,28 +30,28 @@ class Status(enum.StrEnum):
 
 @service(HEALTH)
 class Health:
-    """Says how the services of the server that serves it do.
+    """Reports the status of the services of the server that serves it.
 
     Attributes:
-        ended: the server is going; nothing is served any more, whatever was set.
+        ended: the server is shutting down, so every service is NOT_SERVING.
     """
 
     def __init__(self, services: Iterable[str]) -> None:
         self._statuses = dict.fromkeys(services, Status.SERVING)
         self.ended = False
         self._watches = 0
-        self._waiting: set[asyncio.Future[None]] = set()
+        self._changed = Notifier()
 
     @idempotent
     async def check(self, service: str = "") -> Status:
-        """How a service does; the empty name means all of them together. NOT_FOUND when there is no such service."""
+        """The status of a service; the empty name means all of them together. NOT_FOUND for an unknown service."""
         status = self.status(service)
         if status is Status.SERVICE_UNKNOWN:
             raise RpcError(Code.NOT_FOUND, f"there is no service {service!r} here; there are {self._known()}")
         return status
 
     async def watch(self, service: str = "") -> AsyncIterator[Status]:
-        """How a service does: now, and whenever that changes, until the server ends."""
+        """The status of a service, now and after each change, until the server shuts down."""
         if self._watches >= MAX_WATCHES:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
@@ -73,7 +75,7 @@ class Health:
 
     @local
     def status(self, service: str = "") -> Status:
-        """How a service does; SERVICE_UNKNOWN when there is none of that name."""
+        """The status of a service; SERVICE_UNKNOWN for an unknown name."""
         if service:
             known = self._statuses.get(service, Status.SERVICE_UNKNOWN)
             return Status.NOT_SERVING if self.ended and known is Status.SERVING else known
@@ -82,9 +84,9 @@ class Health:
 
     @local
     def set(self, service: str, status: Status) -> None:
-        """Say how a service does; the empty name means all of them. Call it on the server's loop.
+        """Set the status of a service; the empty name means all services. Call it on the server's loop.
 
-        Clients that hear of it by heartbeats call the service elsewhere while it is NOT_SERVING.
+        Clients learn it by heartbeats, and call the service at other servers while it is NOT_SERVING.
 
         Raises:
             KeyError: this server has no such service.
@@ -96,7 +98,7 @@ class Health:
             raise KeyError(f"there is no service {service!r} on this server; there are {self._known()}")
         for name in [service] if service else [*self._statuses]:
             self._statuses[name] = Status(status)
-        self._wake()
+        self._changed.notify()
 
     @local
     def services(self) -> list[str]:
@@ -110,24 +112,14 @@ class Health:
 
     @local
     async def changed(self) -> None:
-        """Wait until something is set, or the server is going."""
-        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.add(waiter)
-        try:
-            await waiter
-        finally:
-            self._waiting.discard(waiter)
+        """Wait until a status is set or the server shuts down."""
+        await self._changed.next_change()
 
     @local
     def end(self) -> None:
-        """The server is going: nothing is served any more, and watches end after saying so."""
+        """The server shuts down: all services become NOT_SERVING, and watches end after sending that."""
         self.ended = True
-        self._wake()
+        self._changed.notify()
 
     def _known(self) -> str:
         return ", ".join(sorted(self._statuses)) or "none"
-
-    def _wake(self) -> None:
-        for waiter in self._waiting:
-            if not waiter.done():
-                waiter.set_result(None)

@@ -1,7 +1,7 @@
-"""The items of a stream on their way to their reader: one by one, or in the batches that they came in.
+"""The items of a stream for their reader, one by one or in the batches in which they were received.
 
-An async generator is over once a wait for its next item was cancelled, as `asyncio.wait_for(anext(items), 0.2)` does.
-What is here is not: the next ask goes on where the cancelled one was.
+An async generator ends when a wait for its next item is cancelled, as by `asyncio.wait_for(anext(items), 0.2)`. The
+classes here do not: the next call continues where the cancelled one was.
 """
 
 from __future__ import annotations
@@ -12,64 +12,36 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from typing import Any, NoReturn, Protocol, Self
 
 Batch = Sequence[Any]
-"""Some items in order, at least one."""
+"""At least one item, in order."""
 
 
 class Batches(Protocol):
-    """An async iterator of batches that can be closed. `is_cancel_safe` tells whether it is also cancel-safe."""
+    """An async iterator of batches that can be closed. `is_cancel_safe` says whether waits may be cancelled."""
 
     def __aiter__(self) -> AsyncIterator[Batch]: ...
 
     def __anext__(self) -> Awaitable[Batch]: ...
 
     def aclose(self) -> Awaitable[None]:
-        """End it."""
+        """End the stream."""
         ...
 
 
 def is_cancel_safe(items: object) -> bool:
-    """Whether a wait for the next item may be cancelled without an end of the stream or the loss of an item.
+    """Whether a wait for the next item may be cancelled without ending the stream or losing an item.
 
-    An iterator says so itself, by a true attribute `cancel_safe`. Async generators have none.
+    Such an iterator has a true attribute `cancel_safe`. Async generators have none.
     """
     return getattr(items, "cancel_safe", False) is True
 
 
-class Waiters:
-    """Those who wait for something to change. Each may be cancelled, and looks again when it is woken."""
-
-    __slots__ = ("_futures",)
-
-    def __init__(self) -> None:
-        self._futures: list[asyncio.Future[None]] = []
-
-    def __bool__(self) -> bool:
-        return any(not future.done() for future in self._futures)
-
-    def add(self) -> asyncio.Future[None]:
-        """What the next one awaits."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if self._futures:  # those before were cancelled, mostly
-            self._futures = [other for other in self._futures if not other.done()]
-        self._futures.append(future)
-        return future
-
-    def wake(self) -> None:
-        """It has changed."""
-        if self._futures:
-            for future in self._futures:
-                if not future.done():
-                    future.set_result(None)
-            self._futures.clear()
-
-
 class Items(AsyncGenerator[Any, None]):
-    """Items in batches, as an async iterator of single ones that can be closed.
+    """An async iterator of single items, made from one of batches. It can be closed.
 
-    Several tasks may read it: each item goes to one of them.
+    Several tasks may read it; each item goes to one of them.
 
     Args:
-        batches: owned by this object. What it does at its end it does when this is exhausted or closed.
+        batches: the batches. This object closes them when it is closed.
     """
 
     __slots__ = ("_at_hand", "_batches", "_over")
@@ -81,7 +53,7 @@ class Items(AsyncGenerator[Any, None]):
 
     @property
     def cancel_safe(self) -> bool:
-        """As the batches are."""
+        """Whether the batches are cancel-safe."""
         return is_cancel_safe(self._batches)
 
     def __aiter__(self) -> Self:
@@ -94,11 +66,11 @@ class Items(AsyncGenerator[Any, None]):
         try:
             while True:
                 at_hand += await self._batches.__anext__()
-                if at_hand:  # another task may have been quicker
+                if at_hand:  # another task may have taken them
                     return at_hand.popleft()
         except asyncio.CancelledError:
             self._interrupted()
-            del self  # or the traceback would keep a stream that its reader has let go of
+            del self  # otherwise the traceback would keep the stream alive after its reader has dropped it
             raise
         except BaseException:
             self._over = True
@@ -106,27 +78,27 @@ class Items(AsyncGenerator[Any, None]):
             raise
 
     def _interrupted(self) -> None:
-        """A wait for an item was cancelled; the reader may ask again."""
+        """Called when a wait for an item was cancelled. The reader may continue to read."""
 
     async def aclose(self) -> None:
-        """End the stream; what was not taken is lost."""
+        """End the stream. Items that were not read are lost."""
         self._over = True
         self._at_hand.clear()
         await self._batches.aclose()
 
     async def asend(self, value: None) -> Any:
-        """The next item: streams may be declared as async generators."""
+        """The next item. This method exists because streams may be declared as async generators."""
         return await self.__anext__()
 
     async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> NoReturn:
-        """End the stream, and raise that."""
+        """End the stream and raise the exception."""
         await self.aclose()
         raise typ if val is None else val
 
     def batches(self) -> Batches:
-        """The items in the batches they came in, beginning with the rest of one that was begun item by item.
+        """The batches as they were received. The first one is the rest of a batch that has been read in part.
 
-        Closing either this object or those ends the stream.
+        Closing this object or the batches ends the stream.
         """
         if not self._at_hand:
             return self._batches
@@ -136,7 +108,7 @@ class Items(AsyncGenerator[Any, None]):
 
 
 class _Resumed:
-    """Batches that begin with the rest of one."""
+    """Batches that begin with the rest of a partly read one."""
 
     __slots__ = ("_batches", "_rest")
 
@@ -160,7 +132,7 @@ class _Resumed:
 
 
 class _Singles:
-    """Not a generator, which would want to be closed where this one is left off."""
+    """Batches of one item each. Not a generator, since that would have to be closed."""
 
     __slots__ = ("_items",)
 
@@ -178,19 +150,97 @@ class _Singles:
         return (await self._items.__anext__(),)
 
 
-def batches_of(items: Any) -> AsyncIterator[Batch]:
-    """Any async iterable of items in batches: those they came in, if it knows of them, else of one item each.
+class WatchedItems:
+    """Items, or batches of them, with a function that is called once when they end.
 
-    Close the iterable, not what is returned.
+    An async generator cannot do this: if it is closed before its first item, its code never runs.
+
+    Args:
+        items: an async iterable.
+        ended: called with None after the last item, with the error of a failed stream, or with a `GeneratorExit` if the
+            stream was closed or garbage collected. If it raises, that replaces the error.
+        began: called when the first item has come.
+    """
+
+    __slots__ = ("_began", "_ended", "_items", "_loop")
+
+    def __init__(
+        self,
+        items: Any,
+        ended: Callable[[BaseException | None], None],
+        began: Callable[[], None] | None = None,
+    ) -> None:
+        self._began = began
+        self._ended: Callable[[BaseException | None], None] | None = ended
+        self._loop = asyncio.get_running_loop()
+        try:
+            self._items: Any = aiter(items)
+        except BaseException as error:
+            self._end(error)
+            raise
+
+    @property
+    def cancel_safe(self) -> bool:
+        """Whether the items are cancel-safe."""
+        return is_cancel_safe(self._items)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        if self._ended is None:
+            raise StopAsyncIteration
+        try:
+            item = await self._items.__anext__()
+        except StopAsyncIteration:
+            self._end(None)
+            raise
+        except BaseException as error:
+            if not (isinstance(error, asyncio.CancelledError) and self.cancel_safe):
+                self._end(error)
+            raise
+        if self._began is not None:
+            began, self._began = self._began, None
+            began()
+        return item
+
+    async def aclose(self) -> None:
+        """Close the items, then call the function."""
+        try:
+            close = getattr(self._items, "aclose", None)
+            if close is not None:
+                await close()
+        finally:
+            self._end(GeneratorExit())
+
+    def __del__(self) -> None:
+        ended, self._ended = self._ended, None
+        if ended is None:
+            return
+        if self._loop.is_closed():
+            ended(GeneratorExit())
+        else:  # the garbage collector may run in any thread
+            self._loop.call_soon_threadsafe(ended, GeneratorExit())
+
+    def _end(self, error: BaseException | None) -> None:
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended(error)
+
+
+def batches_of(items: Any) -> AsyncIterator[Batch]:
+    """The items of any async iterable in batches: the original ones if it has them, otherwise of one item each.
+
+    Close the iterable, not the result.
     """
     return aiter(items.batches()) if isinstance(items, Items) else _Singles(items)
 
 
 def through(items: Any, layer: Callable[[Any], Any]) -> Any:
-    """Items behind a layer that hands on whatever it is given, be that single items or batches.
+    """Apply a layer, such as `WatchedItems`, to items. If they have batches, it is applied to these, which is faster.
 
     Args:
         items: an async iterable.
-        layer: makes an async iterator that can be closed, of one that it is given and closes.
+        layer: makes an async iterator from another one, and closes that when it is closed.
     """
     return Items(layer(items.batches())) if isinstance(items, Items) else layer(items)

@@ -1,6 +1,6 @@
-"""What is open while a server serves, such as a pool of connections to a database: entered before, left after.
+"""Resources of a server, such as a pool of database connections, which are opened before it serves and closed after.
 
-After the lifespan of ASGI, with an ordinary ``async with`` in place of messages. Nothing here knows what a server is.
+Like ASGI's lifespan, but with an ordinary async context manager. Nothing here depends on servers.
 """
 
 from __future__ import annotations
@@ -14,21 +14,22 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
 
 LifespanSource: TypeAlias = AbstractAsyncContextManager[Any] | Callable[[], AbstractAsyncContextManager[Any]]
-"""An async context manager, or a function without parameters that gives one, called on the server's loop."""
+"""An async context manager, or a function without parameters that returns one and is called on the server's loop."""
 PATIENCE_S = 3.0
-"""How long leaving may take at least, whatever is left of a grace."""
+"""The minimum time for closing, even if less is left of the server's grace period."""
 _EXAMPLE = "a function under @contextlib.asynccontextmanager, or an object with __aenter__ and __aexit__"
-_Once: Any = contextlib._AsyncGeneratorContextManager  # what @contextlib.asynccontextmanager gives
+# What a function under @contextlib.asynccontextmanager returns.
+_Once: Any = contextlib._AsyncGeneratorContextManager
 _NOTES = ("when the lifespan began", "when the lifespan ended")
 
 
 def is_manager(value: object) -> bool:
-    """Whether an object can stand in ``async with``."""
+    """Whether an object is an async context manager."""
     return not isinstance(value, type) and hasattr(type(value), "__aenter__") and hasattr(value, "__aexit__")
 
 
 def check_lifespan(source: object) -> None:
-    """Refuse what is neither an async context manager nor a function that may give one. Raises TypeError."""
+    """Raise TypeError unless it is an async context manager or a function that may return one."""
     if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
         raise TypeError(
             f"lifespan={_name(source)} lacks a decorator: put @contextlib.asynccontextmanager over it"
@@ -38,16 +39,16 @@ def check_lifespan(source: object) -> None:
 
 
 def failed_in(error: BaseException) -> str:
-    """When a lifespan raised this error, in words; empty where none did."""
+    """Whether a lifespan raised this error, and when, as text; empty if none did."""
     return next((note for note in getattr(error, "__notes__", ()) if note in _NOTES), "")
 
 
 @contextlib.asynccontextmanager
 async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> AsyncIterator[Any]:
-    """Enter it, and leave it within a time that is asked for then. Gives what it gives.
+    """Enter a lifespan, and leave it within `patience_s()` seconds at the end. Gives the value of its block.
 
     Raises:
-        TimeoutError: it was not left in time, and was cancelled.
+        TimeoutError: leaving it took too long and was cancelled.
     """
     try:
         manager: Any = source() if callable(source) and not is_manager(source) else source
@@ -90,17 +91,17 @@ async def _leave(
 
 
 class Lifespan:
-    """One that is entered and left in a task of its own.
+    """Enters and leaves a lifespan in its own task.
 
-    A server is started by one task and may be drained by another, and what is entered may insist on the same one for
-    both, as task groups do.
+    A server may be started and drained by different tasks, but some context managers, such as task groups, must be
+    entered and left in the same task.
 
     Args:
-        source: what to enter.
-        on_end: called when it ends without being left, such as when a task of its task group has failed.
+        source: the context manager.
+        on_end: called if it ends by itself, such as when a task of its task group has failed.
 
     Attributes:
-        context: the context variables as they were set in it.
+        context: the context with the variables that it has set.
     """
 
     def __init__(self, source: LifespanSource, on_end: Callable[[], object]) -> None:
@@ -113,7 +114,7 @@ class Lifespan:
         self.context = contextvars.Context()
 
     async def enter(self) -> None:
-        """Enter it. Raises what it raises; when this is cancelled, so is that."""
+        """Enter the lifespan. Raises its error. Cancelling this cancels it."""
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
         self.context = contextvars.copy_context()
@@ -129,13 +130,13 @@ class Lifespan:
         self._task.add_done_callback(self._ended)
 
     async def leave(self, patience_s: float) -> None:
-        """Leave it. Raises what it raises, or TimeoutError when it takes longer than this."""
+        """Leave the lifespan. Raises its error, or TimeoutError after `patience_s` seconds."""
         if self._task is None:
             return
         self._patience_s = patience_s
         self._leaving.set()
         await asyncio.wait([self._task])
-        if not self._task.cancelled():  # the loop is torn down
+        if not self._task.cancelled():  # cancelled when the loop is closed
             self._task.result()
 
     async def _live(self, begun: asyncio.Future[None]) -> None:
@@ -151,5 +152,5 @@ class Lifespan:
 
 
 def _name(thing: object) -> str:
-    thing = getattr(thing, "gen", thing)  # of @contextlib.asynccontextmanager
+    thing = getattr(thing, "gen", thing)  # made by @contextlib.asynccontextmanager
     return getattr(thing, "__qualname__", "") or type(thing).__qualname__

@@ -1,4 +1,8 @@
-"""A method together with the plans of everything it sends: arguments, result, items, declared errors."""
+"""The codec of a method: for its arguments, its result, the items of its streams, and its declared errors.
+
+It combines the plans of `rpcfw.codec`, each of which encodes and decodes one type. Frames and metadata are not handled
+here, but in `rpcfw.wire` and `rpcfw.connection`.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,21 @@ from rpcfw.interface.spec import REQUIRED, CallKind, MethodSpec
 
 
 class MethodCodec:
-    """Turns the calls of one method into bytes and back.
+    """Encodes and decodes the calls of one method.
 
-    `encode_call` and `decode_result` are for the hot path and raise whatever the plan's engine raises.
+    `encode_call` and `decode_result` are on the hot path, and raise the errors of msgspec. Pass these to `unsendable`
+    or to the plan's `decoding_error`, which find the invalid part.
+
+    Attributes:
+        is_plain: one message in each direction, and nothing else to do for the reply: no stream, not one-way, and no
+            observers (see `observed`). Such replies take the fast path.
+        arguments: the plan for all arguments but the stream.
+        result: the plan for the result of a unary call.
+        decode_small: `decode_result` without size checks, for messages of up to `GUARDED_BYTES`.
+        items_in: the plan for what the client streams to the server; None where it streams nothing.
+        items_out: the plan for what the server streams to the client; None where it streams nothing.
+        stream_index: the position of the stream among the arguments; None where the client streams nothing.
+        errors: the codecs of the declared errors, by the names of their classes.
     """
 
     __slots__ = ("_observed", "arguments", "decode_result", "decode_small", "encode_call", "errors", "is_plain",
@@ -55,14 +71,17 @@ class MethodCodec:
 
     @property
     def observed(self) -> Self:
-        """The same for calls that somebody looks at: they are not plain."""
+        """A copy for calls with observers. Its `is_plain` is False, so that replies take the path that tells them."""
         if self._observed is None:
             self._observed = copy.copy(self)
             self._observed.is_plain = False
         return self._observed
 
     def encode_arguments(self, arguments: tuple[Any, ...]) -> bytes:
-        """A call's arguments in one piece. Raises RpcError INVALID_ARGUMENT that names the field and the value."""
+        """Encode a call's arguments to one buffer.
+
+        Raises RpcError INVALID_ARGUMENT, which names the field and the value.
+        """
         try:
             encoded = self.encode_call(arguments)
         except Exception as error:
@@ -70,7 +89,7 @@ class MethodCodec:
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     def unsendable(self, arguments: tuple[Any, ...], error: Exception) -> RpcError:
-        """What to raise when `encode_call` has failed: names the field and the value."""
+        """The error to raise after `encode_call` has failed. It names the field and the value."""
         problem = self.arguments.encoding_error(error, self._without_stream(arguments))
         return RpcError(Code.INVALID_ARGUMENT, f"{self.path}: {problem}", executed=False)
 
@@ -82,13 +101,13 @@ class MethodCodec:
         return self.arguments.encode(self._without_stream(arguments))
 
     def with_stream(self, arguments: tuple[Any, ...], stream: Any) -> tuple[Any, ...]:
-        """Put the stream among the arguments, where the signature has it."""
+        """Insert the stream into the arguments, at its position in the signature."""
         index = self.stream_index
         return arguments if index is None else (*arguments[:index], stream, *arguments[index:])
 
 
 class ErrorCodec:
-    """A declared error's fields as a map, and the error made again from them."""
+    """Encodes a declared error, and makes it again: a dataclass by its fields, any other exception by its `args`."""
 
     __slots__ = ("_names", "_plan", "error")
 
@@ -105,7 +124,7 @@ class ErrorCodec:
             )
 
     def encode(self, error: Exception) -> bytes:
-        """Raises MessageError when a field cannot travel."""
+        """Raises MessageError if a field cannot be serialized."""
         if self._plan is None:
             return encode_value(
                 [arg if isinstance(arg, str | int | float | bool | None) else str(arg) for arg in error.args]
@@ -118,12 +137,12 @@ class ErrorCodec:
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     def decode(self, data: bytes) -> Exception:
-        """Raises MessageError when the fields do not fit."""
+        """Raises MessageError if the fields do not fit."""
         try:
             if self._plan is None:
                 return self.error(*msgspec.msgpack.decode(data, type=list[str | int | float | bool | None]))
             return self.error(**dict(zip(self._names, self._plan.decode(data), strict=True)))
-        except Exception as problem:  # of the decoder, or of the error's own __init__ or __post_init__
+        except Exception as problem:  # from the decoder, or from the error's own __init__ or __post_init__
             explained = None if self._plan is None else self._plan.decoding_error(problem, data)
             raise explained or MessageError(str(problem)) from problem
 
@@ -136,7 +155,7 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def codec_of(spec: MethodSpec) -> MethodCodec:
-    """The codec of a method, built at its first use. Raises InterfaceError for a type that cannot be serialized."""
+    """The codec of a method, made when it is first used. Raises InterfaceError for a type that cannot be serialized."""
     try:
         return MethodCodec(spec)
     except InterfaceError:

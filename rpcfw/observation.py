@@ -1,7 +1,7 @@
-"""Calls as they are told to observers: one object for each, which no observer can break its call with.
+"""Tells observers of calls, in a way that an observer's error never breaks a call.
 
-On the client two handlers tell of them, the outermost of the stack and the one below all middleware. On a server the
-part that runs the handlers does.
+On a client two handlers do that: the outermost one of the stack for whole calls, and one below all middleware for
+attempts. On a server the dispatcher does, and the connection for plain calls. The interface is in `observer`.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Self
+from typing import Any
 
 import msgspec
 
-from rpcfw.call import Attempter, Call, Handler, Recover
+from rpcfw.argument_checks import check_instance, check_objects, shown
+from rpcfw.call import Call, Handler, Recover, RetryableHandler
 from rpcfw.errors import Code, RpcError
-from rpcfw.items import is_cancel_safe, through
-from rpcfw.mistakes import check_instance, check_objects, shown
+from rpcfw.items import WatchedItems, through
 from rpcfw.observer import ObservedCall, Observer, RefusedRequest, Side
 
 logger = logging.getLogger("rpcfw")
 
 _LOGGED_EVERY_S = 60.0
-"""An observer that fails at each call is logged no more often."""
+"""The errors of one observer are logged at most once in this number of seconds."""
 
 
 class Observers:
-    """Those who look at one side of a client's or a server's calls.
+    """The observers of one side of a client's or a server's calls.
 
     Attributes:
         each: the observers that want to see that side.
         clock: the loop's time, to the microsecond.
-        counts_items: somebody wants to be told of each item of a stream.
+        counts_items: an observer wants to be told of each item of a stream.
     """
 
     __slots__ = ("_logged", "clock", "counts_items", "each", "side")
@@ -66,7 +66,7 @@ class Observers:
             logger.error("the observer %s failed, and the call goes on", shown(observer), exc_info=error)
 
     def _find_clock(self) -> float:
-        self.clock = _clock_of(asyncio.get_running_loop())
+        self.clock = exact_clock(asyncio.get_running_loop())
         return self.clock()
 
 
@@ -213,7 +213,7 @@ class MadeCall(Observation):
             self.whole.items(count, size, is_sent=is_sent)
 
 
-class ObservedHandler(Attempter):
+class ObservedHandler(RetryableHandler):
     """Tells observers of the calls that a handler of a client is given.
 
     Args:
@@ -248,13 +248,14 @@ class ObservedHandler(Attempter):
             failure = error
         else:
             if call.method.kind.streams_out:
-                return through(result, functools.partial(_Watched, seen, given))
+                ended = functools.partial(_end_stream, seen, given)
+                return through(result, lambda items: WatchedItems(items, ended))
             seen.finish()
             return result
         try:
             return await recover(call, began, failure)
         finally:
-            del failure  # whose traceback has this frame: a circle
+            del failure  # whose traceback has this frame: a reference cycle
 
     def _begin(self, call: Call) -> MadeCall:
         whole, observers, number = call.traffic, self._observers, 0
@@ -278,56 +279,14 @@ class ObservedHandler(Attempter):
         return seen
 
 
-class _Watched:
-    """The items of a reply, or batches of them; their call ends with them."""
-
-    __slots__ = ("_call", "_items", "_loop", "_seen")
-
-    def __init__(self, seen: MadeCall, call: Call, items: Any) -> None:
-        self._call = call
-        self._items: Any = aiter(items)
-        self._seen: MadeCall | None = seen
-        self._loop = asyncio.get_running_loop()
-
-    @property
-    def cancel_safe(self) -> bool:
-        return is_cancel_safe(self._items)
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Any:
-        try:
-            return await self._items.__anext__()
-        except asyncio.CancelledError:
-            raise  # the reader may ask again
-        except StopAsyncIteration:
-            self._end()
-            raise
-        except BaseException as error:
-            self._end(error)
-            raise
-
-    async def aclose(self) -> None:
-        try:
-            await self._items.aclose()
-        finally:
-            if self._seen is not None:
-                self._seen.leave()
-                self._end()
-
-    def _end(self, error: BaseException | None = None) -> None:
-        seen, self._seen = (
-            self._seen,
-            None,
-        )  # which has the error, whose traceback has these items, and the call
-        msgspec.structs.force_setattr(self._call, "traffic", None)
-        if seen is not None:
-            seen.finish(error)
-
-    def __del__(self) -> None:
-        if self._seen is not None and not self._loop.is_closed():  # in any thread
-            self._loop.call_soon_threadsafe(self._seen.leave)
+def _end_stream(seen: MadeCall, call: Call, error: BaseException | None) -> None:
+    msgspec.structs.force_setattr(
+        call, "traffic", None
+    )  # or the error, which `seen` has, would refer to `seen`
+    if isinstance(error, GeneratorExit):
+        seen.leave()
+    else:
+        seen.finish(error)
 
 
 def observed_attempts(handler: Handler, observers: Sequence[Observer], peer: str = "") -> Handler:
@@ -347,7 +306,7 @@ def observed_calls(handler: Handler, observers: Sequence[Observer]) -> Handler:
     return ObservedHandler(handler, Observers(observers, Side.CLIENT))
 
 
-def _clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+def exact_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     """A loop's clock. That of uvloop stands still within a turn, and counts milliseconds."""
     is_simulated = (
         isinstance(loop, asyncio.BaseEventLoop) and type(loop).time is not asyncio.BaseEventLoop.time

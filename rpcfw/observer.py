@@ -1,7 +1,7 @@
-"""What happens to calls, told to whoever looks: metrics, traces and access logs are observers.
+"""The interface of observers, which are told of calls: metrics, traces and access logs.
 
-Clients and servers take them as ``observers=[...]``. Without any, nothing of this runs. After gRPC's stats handlers and
-stream tracers.
+Clients and servers take them as ``observers=[...]``. Without observers none of this runs. How they are told is in
+`observation` and `quick_looks`. After gRPC's stats handlers and stream tracers.
 """
 
 from __future__ import annotations
@@ -14,18 +14,20 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.call import Call, Metadata, pack_metadata, unpack_metadata
+from rpcfw.call import Call
+from rpcfw.core import CallCounts
 from rpcfw.errors import Code
 from rpcfw.interface import MethodSpec
+from rpcfw.metadata import Metadata, pack_metadata, unpack_metadata
 
 
 class Side(enum.Enum):
-    """From where a call is seen."""
+    """Which view of a call an observer gets."""
 
     CLIENT = "client"
-    """The whole call, as the code that made it sees it."""
+    """The whole call, as the code that made it sees it, with all attempts."""
     ATTEMPT = "attempt"
-    """The client's try at one node; a call that is retried or hedged has several."""
+    """One attempt of a client. A call that is retried or hedged has several."""
     SERVER = "server"
     """The call being served."""
 
@@ -34,9 +36,9 @@ class ObservedCall(msgspec.Struct, eq=False):
     """One call, or one attempt at it, from its beginning to its end.
 
     Attributes:
-        call: what is called, with its deadline and metadata. On the client's sides it is made as it is here after
-            `Observer.begin`: `send_metadata` replaces it.
-        side: from where it is seen.
+        call: what is called, with its deadline and metadata. On a client, `send_metadata` in `Observer.begin` changes
+            what is sent.
+        side: the view that this is.
         began_at: seconds of the loop's clock.
         ended_at: the same; 0 while it is in progress.
         peer: the address of the other side. On the client it is that of the node which took the call last, and known
@@ -102,64 +104,65 @@ class RefusedRequest:
 
 
 QUICK_S = 0.005
-"""Most calls take less than this, in seconds; see `CallCounter`."""
+"""Calls that take less than this number of seconds are only counted; see `CallCounter`."""
 
 
-class CallCounter(abc.ABC):
+class CallCounter(CallCounts, abc.ABC):
     """Counts the plain calls of one method: those without streams.
 
-    The caller or the server adds to the attributes itself, as a call of `succeeded` would cost more than that.
+    The client or server adds to the attributes directly, since calling `succeeded` each time would cost more.
 
     Attributes:
-        begun: how many have begun.
-        quick: how many of them had a result within `QUICK_S`,
-        quick_s: and how long these took together.
-        request_bytes: of the arguments of all,
-        reply_bytes: and of their results.
+        begun: calls that have begun.
+        quick: calls that had a result within `QUICK_S`.
+        quick_s: the sum of their durations.
+        request_bytes: the size of the arguments of all calls.
+        reply_bytes: the size of their results.
     """
 
-    __slots__ = ("begun", "quick", "quick_s", "reply_bytes", "request_bytes")
+    __slots__ = ()
 
     def __init__(self) -> None:
         self.begun = self.quick = self.request_bytes = self.reply_bytes = 0
-        self.quick_s = 0.0
+        self.quick_s, self.quick_limit_s = 0.0, QUICK_S
 
     @abc.abstractmethod
     def succeeded(self, took_s: float) -> None:
-        """One has a result after `QUICK_S`."""
+        """A call had a result, after more than `QUICK_S`."""
 
     @abc.abstractmethod
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
-        """One has none. See `ObservedCall` for the words."""
+        """A call failed. `ObservedCall` describes the arguments."""
 
 
 class Observer:
-    """Sees the calls of a client or a server. Derive from it and write what you need; all of it runs on the loop.
+    """Sees the calls of a client or a server. Derive from it, and define the methods that you need.
 
-    What an observer raises is logged, and the call goes on.
+    All of them run on the event loop. An exception that one raises is logged, and the call goes on.
 
     Attributes:
-        sides: what it wants to see; all of them by default. What nobody wants costs nothing.
+        sides: the views it wants; all by default. A view that no observer wants costs nothing.
     """
 
     sides: Collection[Side] = frozenset(Side)
 
     def attach(self, owner: Any) -> Observer:
-        """A `Server` or a `Client` is made with it. Returns what is to see its calls: usually itself."""
+        """Called when a `Server` or `Client` is made with it. Returns the observer for that one, usually `self`."""
         return self
 
     def counter(self, method: MethodSpec) -> CallCounter | None:
-        """What counts the plain calls of a method, where no more is wanted of them. It is asked for once.
+        """A counter for the plain calls of a method, for observers that only count. Asked for once for each method.
 
-        That costs a tenth of being told of each call. None, the default: tell of each.
+        Counting costs a tenth of what `begin` and `end` cost. None, the default, has these called for every call.
+        Define them in any case: they are told of calls with streams, large messages and other extras.
         """
         return None
 
     def skip(self, call: Call) -> Call | None:
-        """A quick look at a call, before anything else: None, the default, to be told of it.
+        """Whether this observer skips a call. Called before `begin`; None, the default, means that it does not.
 
-        Returns the call as it is to be made, perhaps with other metadata, where this observer wants to know no more of
-        it and of its attempts. On the server it runs in the context of the handler.
+        To skip the call and its attempts, return the call to make: the same, or one with other metadata. On a server
+        this runs in the context of the handler.
         """
         return None
 

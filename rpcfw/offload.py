@@ -1,7 +1,7 @@
-"""Code that would block the event loop, run in a thread or in another process.
+"""Runs blocking code in a thread, and computations in another process.
 
-What crosses to another process and back is bytes, as the wire would carry them: nothing of the user's is pickled, so
-no value and no exception can break a pool.
+Arguments and results are passed to other processes as encoded messages. No object of the user is pickled, so none can
+break the process pool.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ T = TypeVar("T")
 
 
 class Executors:
-    """The threads and processes of one server, made when a call first needs them.
+    """The thread pool and the process pool of a server, made when a call first needs them.
 
     Args:
-        threads: how many at the most.
-        processes: how many at the most.
+        threads: the maximum number of threads.
+        processes: the maximum number of processes.
     """
 
     def __init__(self, threads: int, processes: int) -> None:
@@ -44,17 +44,17 @@ class Executors:
         self._closed = False
 
     def threads(self) -> Executor:
-        """For code that blocks."""
+        """The pool for blocking code."""
         if self._threads is None:
             self._check_open()
             self._threads = ThreadPoolExecutor(self._sizes[0], thread_name_prefix="rpcfw-handler")
         return self._threads
 
     def processes(self) -> Executor:
-        """For code that computes."""
+        """The pool for computations."""
         if self._processes is None:
             self._check_open()
-            from concurrent.futures import ProcessPoolExecutor  # few servers have such methods
+            from concurrent.futures import ProcessPoolExecutor  # imported here, as few servers need it
 
             from rpcfw.pool_process import PoolContext
 
@@ -62,13 +62,13 @@ class Executors:
         return self._processes
 
     def replace(self, broken: Executor) -> None:
-        """Have the next call make new processes. All calls of a pool that breaks tell so; the first one is heard."""
+        """Replace a broken process pool at the next call. Each call of the broken pool reports it; the first counts."""
         if broken is self._processes:
             self._processes = None
             broken.shutdown(wait=False)
 
     def close(self) -> None:
-        """Begin nothing more; what runs is not waited for."""
+        """Start no further work, without waiting for running work."""
         self._closed = True
         for executor in (self._threads, self._processes):
             if executor is not None:
@@ -80,26 +80,26 @@ class Executors:
 
 
 def in_thread(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
-    """Make a method of code that blocks one to be awaited, which runs the code in a thread.
+    """Decorate a blocking method so that it can be awaited and runs in a thread.
 
         @rpcfw.in_thread
         def read(self, path: str) -> str: ...
 
-    A server does the same with a plain ``def``. This tells type checkers as well: that a stub's method is awaited, and
-    that the ``async def`` of an interface is implemented.
+    A server does the same with a plain ``def``. With the decorator, type checkers also know that a stub's method is
+    awaited, and that the method implements the ``async def`` of an interface.
     """
-    return _elsewhere(function, "thread")
+    return _offloaded(function, "thread")
 
 
 def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
-    """As `in_thread`, for code that computes: a server runs it in another process.
+    """Like `in_thread`, for computations: a server runs the method in another process.
 
-    Awaited on the object itself, without a server, it runs in a thread.
+    If it is awaited on the object itself, without a server, it runs in a thread.
     """
-    return _elsewhere(function, "process")
+    return _offloaded(function, "process")
 
 
-def _elsewhere(function: Callable[P, T], offload: Offload) -> Callable[P, CoroutineType[Any, Any, T]]:
+def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, CoroutineType[Any, Any, T]]:
     if is_async(function):
         raise InterfaceError(
             f"@rpcfw.in_{offload} stands above {getattr(function, '__qualname__', function)}, an `async def`, which "
@@ -109,7 +109,7 @@ def _elsewhere(function: Callable[P, T], offload: Offload) -> Callable[P, Corout
     @functools.wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> T:
         work = functools.partial(contextvars.copy_context().run, function, *args, **kwargs)
-        result: T = await _to_its_end(None, work)
+        result: T = await _run_in_thread(None, work)
         return result
 
     mark_blocking(run, function, offload)
@@ -118,7 +118,7 @@ def _elsewhere(function: Callable[P, T], offload: Offload) -> Callable[P, Corout
 
 
 def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[..., Any]:
-    """The function, taking its arguments in the order of the signature, also those that are keyword-only."""
+    """A function that takes all arguments by position, in the order of the signature, even keyword-only ones."""
     blocking = blocking_of(function)
     if blocking is not None:
         function, _ = blocking
@@ -134,21 +134,22 @@ def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[
 
 
 def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler:
-    """A handler that calls a function in a thread."""
+    """A handler that runs a function in a thread."""
 
     async def handle_in_thread(call: Call) -> Any:
         context = contextvars.copy_context()
         work = functools.partial(context.run, call_it, *call.arguments)
-        result = await _to_its_end(executors.threads(), work)
-        return await result if isinstance(result, Awaitable) else result  # a decorator may hide a coroutine
+        result = await _run_in_thread(executors.threads(), work)
+        # A decorator may have hidden a coroutine function.
+        return await result if isinstance(result, Awaitable) else result
 
     return handle_in_thread
 
 
-async def _to_its_end(executor: Executor | None, work: Callable[[], Any]) -> Any:
-    """Run work in a thread. Cancelled, it waits for what a thread has begun, and has it leave out what none has begun.
+async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> Any:
+    """Run work in a thread. When cancelled, wait for it if it has started, and skip it otherwise.
 
-    So a handler counts as running until it has really ended.
+    So a handler counts as running until its thread has finished.
     """
     given_up = False
 
@@ -170,9 +171,9 @@ async def _to_its_end(executor: Executor | None, work: Callable[[], Any]) -> Any
 
 
 def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
-    """A handler that calls a method in another process, on an instance of its own that was made without arguments.
+    """A handler that runs a method in another process, on an instance that is created there without arguments.
 
-    Raises InterfaceError when another process could not import the class.
+    Raises InterfaceError if the other process cannot import the class.
     """
     cls, codec = type(implementation), codec_of(method)
     if "<locals>" in cls.__qualname__:
@@ -189,7 +190,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         if outcome.error is not None:
             error = unpack_failure(codec, outcome.error, refused=False)
             if isinstance(error, RpcError):
-                error.origin = Origin.LOCAL  # that process is a part of this server
+                error.origin = Origin.LOCAL  # the other process is a part of this server
             raise error
         raise outcome.failure()
 
@@ -200,7 +201,7 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
     pool, loop = executors.processes(), asyncio.get_running_loop()
     try:
         future = loop.run_in_executor(pool, _run_in_process, where, data)
-    except BrokenExecutor:  # it broke while nothing ran, so nothing is lost
+    except BrokenExecutor:  # it broke while idle, so no call is lost
         executors.replace(pool)
         pool = executors.processes()
         future = loop.run_in_executor(pool, _run_in_process, where, data)
@@ -216,7 +217,7 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
 
 
 class _Where(NamedTuple):
-    """A method, as another process finds it."""
+    """Where another process finds a method."""
 
     module: str
     qualname: str
@@ -225,8 +226,8 @@ class _Where(NamedTuple):
 
 
 class _Outcome(NamedTuple):
-    """What a call in another process came to. One of these: the result; an error that the caller is to have, packed
-    as for the wire; or what else was raised, as its name, text and traceback.
+    """The outcome of a call in another process: its encoded result, an encoded error for the caller, or the name, text
+    and traceback of another exception.
     """
 
     result: bytes | None = None
@@ -236,14 +237,14 @@ class _Outcome(NamedTuple):
     trace: str = ""
 
     def failure(self) -> Exception:
-        """What was raised, as an exception of the same name, which tells the other process' traceback as its cause."""
+        """An exception with the same name and text, whose cause has the traceback of the other process."""
         failure: Exception = type(self.name, (Exception,), {})(self.text)
-        failure.__cause__ = _Elsewhere(self.trace)
+        failure.__cause__ = _RemoteTraceback(self.trace)
         return failure
 
 
-class _Elsewhere(Exception):
-    """A traceback of another process."""
+class _RemoteTraceback(Exception):
+    """A traceback from another process."""
 
     def __str__(self) -> str:
         return f"in another process:\n{self.args[0]}"
@@ -258,7 +259,7 @@ def _worker(module: str, qualname: str) -> Any:
 
 
 def _run_in_process(where: _Where, data: bytes) -> _Outcome:
-    """In the other process: the same method on an instance of its own. Raises nothing, whatever the method does."""
+    """Runs in the other process and calls the method there. Never raises an exception."""
     codec: MethodCodec | None = None
     try:
         worker = _worker(where.module, where.qualname)
@@ -269,7 +270,7 @@ def _run_in_process(where: _Where, data: bytes) -> _Outcome:
         if isinstance(result, Awaitable):
             result = asyncio.run(_awaited(result))
         return _Outcome(result=_encoded(codec, result))
-    except BaseException as error:  # SystemExit too, which would travel by pickle
+    except BaseException as error:  # even SystemExit, which would otherwise be pickled
         if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
             return _Outcome(error=pack_failure(codec, error, dev=False))
         trace = "".join(traceback.format_exception(error))
@@ -284,7 +285,7 @@ def _encoded(codec: MethodCodec, result: Any) -> bytes:
     try:
         encoded = codec.result.encode(result)
     except Exception as error:
-        raise _untellable(codec, codec.result.encoding_error(error, result)) from error
+        raise _misfit(codec, codec.result.encoding_error(error, result)) from error
     return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
 
@@ -292,10 +293,10 @@ def _decoded(codec: MethodCodec, data: bytes) -> Any:
     try:
         return codec.result.decode(data)
     except Exception as error:
-        raise _untellable(codec, codec.result.decoding_error(error, data)) from error
+        raise _misfit(codec, codec.result.decoding_error(error, data)) from error
 
 
-def _untellable(codec: MethodCodec, problem: MessageError) -> RpcError:
+def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
     return RpcError(Code.INTERNAL, f"{codec.path}: the result does not fit: {problem.summary}")
 
 
@@ -303,4 +304,4 @@ def _text(error: BaseException) -> str:
     try:
         return str(error)
     except Exception as problem:
-        return f"its text cannot be told: {type(problem).__name__}"
+        return f"its text is not available: {type(problem).__name__}"

@@ -1,6 +1,6 @@
-"""A few small pages over HTTP, for what looks at a process: probes and metrics.
+"""`PageServer` serves a few small pages over HTTP, for probes and metrics.
 
-HTTP itself is aiohttp's. Each client gets one answer, and the connection is closed, so that none holds up another.
+It uses aiohttp. Each connection is closed after one answer, so that idle clients do not use up connections.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 MAX_CONNECTIONS = 64
-"""So many askers at a time; others are hung up on."""
+"""The maximum number of connections; further ones are closed at once."""
 CONNECTION_S = 5.0
-"""No connection lasts longer, whatever comes over it, or does not."""
+"""The longest time for one connection, whether the client is active or not."""
 _SWEEP_S = 1.0
 _MAX_LINE_BYTES = 2048
 _MAX_HEADERS = 64
@@ -30,13 +30,13 @@ _HEADERS = {"Cache-Control": "no-cache, no-store", "X-Content-Type-Options": "no
 
 
 class PageServer:
-    """Answers GET and HEAD at a port of its own. Use it as ``async with``.
+    """Answers GET and HEAD requests on its own port. Use it as ``async with``.
 
     Args:
         listen: host and port; port 0 asks for a free one.
-        pages: what answers, by path.
-        what: the pages are, for errors: "probes".
-        connection_s: no connection lasts longer, in seconds.
+        pages: the functions that answer, by path.
+        what: a word for the pages in error messages: "probes".
+        connection_s: the longest time for one connection, in seconds.
 
     Raises:
         ValueError: `listen` is not a host and a port.
@@ -80,7 +80,7 @@ class PageServer:
             max_headers=_MAX_HEADERS,
         )
         try:
-            accept: Any = self._accept  # loops take protocols of either kind
+            accept: Any = self._accept  # a loop accepts protocols of either kind
             self._sockets = await TcpTransport().listen(self._listen, accept)
         except OSError as error:
             message = (error.strerror or str(error)).replace(" tcp://", " ", 1)
@@ -105,14 +105,14 @@ class PageServer:
 
     def _accept(self) -> asyncio.Protocol:
         assert self._web is not None
-        return self._web() if len(self._web.connections) < MAX_CONNECTIONS else _HungUp()
+        return self._web() if len(self._web.connections) < MAX_CONNECTIONS else _Rejected()
 
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()
-        self._hang_up_on_the_late(loop.time())
+        self._close_expired(loop.time())
         self._sweeper = loop.call_later(_SWEEP_S, self._sweep)
 
-    def _hang_up_on_the_late(self, now: float) -> None:
+    def _close_expired(self, now: float) -> None:
         assert self._web is not None
         self._since = {handler: self._since.get(handler, now) for handler in self._web.connections}
         for handler, since in self._since.items():
@@ -124,7 +124,9 @@ class PageServer:
 
         if request.path not in self._pages:
             response = web.Response(
-                status=404, text=f"there is nothing here; ask {', '.join(self._pages)}\n", headers=_HEADERS
+                status=404,
+                text=f"there is no such page; there are {', '.join(self._pages)}\n",
+                headers=_HEADERS,
             )
         elif request.method not in ("GET", "HEAD"):
             response = web.Response(
@@ -135,12 +137,12 @@ class PageServer:
         else:
             response = await self._pages[request.path](request)
             response.headers.update(_HEADERS)
-        response.force_close()  # a client that asks again connects again, so that none stays
+        response.force_close()  # so that no idle client keeps a connection
         return response
 
 
-class _HungUp(asyncio.Protocol):
-    """A connection that was one too many."""
+class _Rejected(asyncio.Protocol):
+    """Closes a connection above the limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
@@ -156,6 +158,6 @@ def _parsed(listen: str) -> Endpoint:
 
 def _need_aiohttp(what: str) -> None:
     try:
-        import aiohttp  # noqa: F401  # asked for at once, so that it is missed at the start and not later
+        import aiohttp  # noqa: F401  # checked now, so that a missing library is an error at the start
     except ImportError as error:
         raise ImportError(f"{what} need aiohttp: pip install 'rpcfw[http]'", name="aiohttp") from error

@@ -1,7 +1,7 @@
-"""Processes that compute for a server. Signals for the server reach them too, and must not end the calls they run.
+"""Worker processes of a server, which ignore signals that are meant for the server.
 
-Ctrl-C in a terminal goes to every process of the group, `systemctl stop` to every process of the service. The server
-drains then, so its processes go on until it has no more use for them. Nothing here knows of calls.
+Ctrl-C in a terminal signals every process of the group, and `systemctl stop` every process of the service. The server
+then drains, and needs its workers until the last call has ended.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class PoolProcess(SpawnProcess):
-    """A process that ends with its parent, and by `kill`, but by no signal that is meant for the parent."""
+    """A process that ends with its parent or by `kill`, but ignores SIGINT and SIGTERM."""
 
     _line_buffering = False
 
     def start(self) -> None:
-        """Start it with these signals blocked, as it has no handlers for them yet."""
+        """Start the process with these signals blocked, since it has no handlers for them yet."""
         self._line_buffering = getattr(sys.stdout, "line_buffering", False)
-        resource_tracker.ensure_running()  # started by `start`, it would unblock them
+        resource_tracker.ensure_running()  # if `start` started it, it would unblock them
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
             super().start()
@@ -35,9 +35,9 @@ class PoolProcess(SpawnProcess):
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def run(self) -> None:
-        """In the process itself."""
+        """The main function of the process."""
         for number in _SIGNALS:
-            signal.signal(number, _go_on)  # not SIG_IGN, which programs started from here would inherit
+            signal.signal(number, _ignore)  # not SIG_IGN, which child processes would inherit
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
         threading.Thread(target=_end_with_parent, name="rpcfw-parent", daemon=True).start()
         if self._line_buffering and isinstance(sys.stdout, io.TextIOWrapper):
@@ -45,17 +45,17 @@ class PoolProcess(SpawnProcess):
         super().run()
 
     def terminate(self) -> None:
-        """End it at once: a pool that is broken says so to the processes that are left, and waits for their end."""
+        """Kill the process: a broken pool terminates its remaining processes and waits for their end."""
         self.kill()
 
 
 class PoolContext(SpawnContext):
-    """What `concurrent.futures.ProcessPoolExecutor` makes such processes with."""
+    """The context with which `concurrent.futures.ProcessPoolExecutor` makes these processes."""
 
     Process = PoolProcess
 
 
-def _go_on(number: int, frame: FrameType | None) -> None:
+def _ignore(number: int, frame: FrameType | None) -> None:
     """Do nothing."""
 
 

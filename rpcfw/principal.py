@@ -1,4 +1,4 @@
-"""Who makes a call, as far as the server has established it."""
+"""`Principal`, the authenticated caller of a call."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any, Final
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Principal:
-    """Who is logged in: a user or a service.
+    """An authenticated user or service.
 
     Attributes:
-        name: by which this service knows them; empty for a caller without a login.
-        roles: what ``@requires`` asks for.
-        claims: whatever else the credentials say, such as the claims of a JSON Web Token.
-        expires_at: when the credentials end, in seconds since 1970; `math.inf` for never.
-        actor: the service that calls in their name, where that is not the caller itself.
+        name: the name of the user or service; empty for a caller without a login.
+        roles: the roles that ``@requires`` checks.
+        claims: further data from the credentials, such as the claims of a JSON Web Token.
+        expires_at: when the credentials expire, in seconds since 1970; `math.inf` for never.
+        actor: the service that calls on behalf of this user; None if the user calls directly.
     """
 
     name: str
@@ -33,9 +33,12 @@ class Principal:
         object.__setattr__(self, "roles", frozenset(roles))
 
     def __bool__(self) -> bool:
-        """Whether anybody is logged in."""
+        """Whether the caller is logged in."""
         return bool(self.name)
 
 
 NOBODY: Final = Principal("")
-"""The caller of a method that anybody may call, without credentials."""
+"""A caller without credentials."""
+
+ON_BEHALF_OF: Final = "on-behalf-of"
+"""The metadata with the user on whose behalf a service calls. `rpcfw.auth.Login` reads it. Part of the protocol."""

@@ -1,7 +1,7 @@
-"""Whether a server lives and whether it is ready, told over HTTP to what starts and stops processes.
+"""Liveness and readiness probes of a server over HTTP, for Kubernetes and other process managers.
 
-What is asked, and in which words it is answered, is Kubernetes' way: ``/livez`` and ``/readyz``, 200 or 503, and a line
-for each check with ``?verbose`` or when one fails. HTTP itself is aiohttp's; what the services do is in `health`.
+Paths and answers are those of Kubernetes' API server: ``/livez`` and ``/readyz`` answer 200 or 503, with a line for
+each check if one fails or with ``?verbose``. The status of each service comes from `health`.
 """
 
 from __future__ import annotations
@@ -21,44 +21,44 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 MAX_LAG_S = 1.0
-"""A loop that lags by more does not live: what asks usually waits no longer for its answer."""
+"""The lag of the event loop above which the server counts as not alive: probes usually time out after a second."""
 _LAG_INTERVAL_S = 0.25
 
 
-class Served(Protocol):
-    """What is asked about: a `Server`, or what stands for several."""
+class ProbedServer(Protocol):
+    """What `Probes` needs of a server: a `Server`, or an object that represents several."""
 
     @property
     def health(self) -> Health:
-        """How its services do."""
+        """The status of its services."""
         ...
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Where it listens; none before it does."""
+        """The endpoints it listens on; empty before it does."""
         ...
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
-        """Have something done first when it begins to drain."""
+        """Register a function to call when the server begins to drain."""
         ...
 
 
-class Enlisted(Protocol):
-    """A place in a registry: what `rpcfw.membership.register` gives."""
+class ProbedRegistration(Protocol):
+    """What `Probes` needs of a registration: `rpcfw.register` returns one."""
 
     @property
     def registered(self) -> asyncio.Event:
-        """Is set as soon as the place is taken."""
+        """Set as soon as the registry lists the server."""
         ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Check:
-    """One thing that was looked at.
+    """The result of one check.
 
     Attributes:
-        name: what.
-        problem: what is wrong with it, a sentence; empty when nothing is.
+        name: the name of the check.
+        problem: what is wrong, as a sentence; empty if the check has passed.
     """
 
     name: str
@@ -75,17 +75,19 @@ class Probes:
         async with Probes(server), server:
             await server.wait_closed()
 
-    So it lives while it starts and drains, and is ready in between. ``/livez`` is 200 while the event loop turns in
-    time. ``/readyz`` is 200 while the server listens and does not drain, all its services are SERVING, and it is
-    registered everywhere it should be. ``/healthz`` is an old name of ``/livez``.
+    In this order, the server is alive while it starts and drains, and ready in between. ``/livez`` answers 200 while
+    the event loop does not lag. ``/readyz`` answers 200 while the server listens and does not drain, all its services
+    are SERVING, and it is registered. ``/healthz`` is an old name of ``/livez``.
 
-    The answers name services and say what is wrong with them: listen beyond loopback only where all may know.
+    The answers name services and their problems, and there is no login, so be careful with addresses other than
+    loopback.
 
     Args:
-        server: what is asked about.
+        server: the server to check.
         listen: host and port; port 0 asks for a free one.
-        memberships: the places in registries without which it is not ready.
-        max_lag_s: above this average lag of the loop, in seconds, it does not live; None for never.
+        memberships: the registrations that the server needs to be ready.
+        max_lag_s: the average lag of the event loop, in seconds, above which the server is not alive; None for no
+            limit.
 
     Raises:
         ValueError: `listen` is not a host and a port, or `max_lag_s` is not more than 0.
@@ -94,10 +96,10 @@ class Probes:
 
     def __init__(
         self,
-        server: Served,
+        server: ProbedServer,
         listen: str = "127.0.0.1:8080",
         *,
-        memberships: Sequence[Enlisted] = (),
+        memberships: Sequence[ProbedRegistration] = (),
         max_lag_s: float | None = MAX_LAG_S,
     ) -> None:
         if max_lag_s is not None and not max_lag_s > 0:
@@ -124,18 +126,18 @@ class Probes:
         return self._pages.address
 
     def alive(self) -> list[Check]:
-        """What ``/livez`` tells."""
+        """The checks of ``/livez``."""
         limit_s, lag_s = self._max_lag_s, self._lag.lag_s
         late = limit_s is not None and lag_s > limit_s
-        problem = f"it lags by {lag_s * 1000:,.0f} ms; a handler blocks it, or there is too much to do"
+        problem = f"it lags by {lag_s * 1000:,.0f} ms; a handler blocks it, or the server is overloaded"
         return [Check("loop", problem if late else "")]
 
     def ready(self) -> list[Check]:
-        """What ``/readyz`` tells."""
+        """The checks of ``/readyz``."""
         served, health = self._served, self._served.health
         checks = [
             Check("listening", "" if served.endpoints else "the server does not listen yet"),
-            Check("draining", "the server is going" if self._draining or health.ended else ""),
+            Check("draining", "the server is shutting down" if self._draining or health.ended else ""),
         ]
         for name in health.services():
             status = health.status(name)
@@ -166,14 +168,14 @@ class Probes:
         async def answer(request: web.BaseRequest) -> web.Response:
             from aiohttp import web
 
-            status, text = _told(name, look(), verbose="verbose" in request.query)
+            status, text = _response(name, look(), verbose="verbose" in request.query)
             return web.Response(status=status, text=text)
 
         return answer
 
 
-def _told(name: str, checks: Sequence[Check], *, verbose: bool) -> tuple[int, str]:
-    """Status and text of an answer."""
+def _response(name: str, checks: Sequence[Check], *, verbose: bool) -> tuple[int, str]:
+    """The HTTP status and the text of an answer."""
     passed = not any(check.problem for check in checks)
     if passed and not verbose:
         return 200, "ok\n"

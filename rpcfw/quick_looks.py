@@ -1,20 +1,24 @@
-"""Observers that need not be told of every call: some count calls, some pass over those that they do not want to see.
+"""Fast paths for observers that need not be told of every call: some only count calls, some skip most of them.
 
-To tell of a call costs as much as to make it. What is here costs a tenth of that.
+Telling an observer of a call costs as much as the call itself. Counting or skipping it costs a tenth of that.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
+import contextvars
+import functools
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any, Protocol
 
-from rpcfw.call import Attempter, Call, Handler, Recover
+import msgspec
+
+from rpcfw.call import Call, Handler, Recover, RetryableHandler, retryable
+from rpcfw.core.choice import calls
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import MethodSpec
-from rpcfw.observation import Observers, _clock_of, code_of, observed_attempts, observed_calls
-from rpcfw.observer import QUICK_S, CallCounter, ObservedCall, Observer, RefusedRequest, Side
+from rpcfw.interface import CallKind, MethodSpec
+from rpcfw.observation import MadeCall, Observers, code_of, exact_clock, observed_attempts, observed_calls
+from rpcfw.observer import CallCounter, ObservedCall, Observer, RefusedRequest, Side
 
 _MAX_COUNTERS = 10_000
 """A client calls declared methods, so this is a bound for the unforeseen only."""
@@ -22,17 +26,30 @@ _PASSED_OVER = object()
 
 
 def skips(observer: Observer) -> bool:
-    """Whether an observer may pass over calls."""
+    """Whether an observer may skip calls."""
     return type(observer).skip is not Observer.skip
 
 
 def counts(observer: Observer) -> bool:
-    """Whether an observer has counters, for some methods at least."""
+    """Whether an observer counts calls, at least of some methods."""
     return type(observer).counter is not Observer.counter
 
 
+def quicker(observer: Observer, name: str, *methods: str) -> Any:
+    """What says the same as an observer's `skip` in less time, as `Tracing` has it: `skips_served`, `skipped_calls`.
+
+    None where there is none, and for a subclass with a `skip` or one of `methods` of its own, which may do something
+    else.
+    """
+    owners = {
+        next(each for each in type(observer).__mro__ if method in vars(each)) for method in ("skip", *methods)
+    }
+    is_own = len(owners) == 1 and "skips_served" in vars(owners.pop())
+    return getattr(observer, name, None) if is_own else None
+
+
 class Asking(Observer):
-    """Asks an observer that may pass over calls before it tells of them."""
+    """Asks an observer that may skip calls, before it is told of them."""
 
     def __init__(self, observer: Observer) -> None:
         self.sides = observer.sides
@@ -57,21 +74,24 @@ class Asking(Observer):
 
 
 def asking(observers: Sequence[Observer]) -> list[Observer]:
-    """The observers, those that may pass over calls being asked first."""
+    """The observers, with those that may skip calls wrapped in `Asking`."""
     return [Asking(observer) if skips(observer) else observer for observer in observers]
 
 
 class ServerObservers:
-    """Those who look at the calls of a server.
+    """The observers of a server, and the fast way to tell them of plain calls.
 
     Attributes:
-        all: every one of them, for calls that are told in full.
-        is_quick: for plain calls a quick look is enough: one of them counts, and the others may pass over a call.
-        skip: gives a call where none of these others wants to be told of it, else None; None where there are none. It
-            runs in the context of the call's handler.
-        told: them; of a call that one of them wants to see they are told without being asked again.
-        counts: one of them counts; `counter` has what counts a method's calls,
-        counters: and this has what it has given, None for a method whose calls are to be told in full.
+        all: all observers, for calls that have no fast way.
+        is_quick: plain calls have one: one observer counts, and all others may skip a call.
+        skip: returns the call if all those others skip it, else None. None where there are no others. It runs in the
+            context of the call's handler.
+        skips_served: the same by a call's metadata alone, where there is one other observer that can do that.
+        told: the others, to tell of a call that they have not skipped.
+        tells_failures: they are also told of those that they have skipped and that fail.
+        counts: whether one observer counts.
+        times: whether somebody needs to know when calls began.
+        counters: its counters by method, as far as they were asked for; None for a method that it wants to be told of.
         clock: the loop's time, to the microsecond.
     """
 
@@ -80,33 +100,37 @@ class ServerObservers:
         self._counting = next(filter(counts, wanting), None)
         self._skipping = [observer for observer in wanting if observer is not self._counting]
         self.all = asking(wanting)
+        sampled = getattr(self._skipping[0], "sampled", None) if len(self._skipping) == 1 else None
+        self.tells_failures = isinstance(sampled, Observer)
+        if isinstance(sampled, Observer):
+            self._skipping = [sampled]
         self.is_quick = bool(wanting) and all(map(skips, self._skipping))
         self.skip: Callable[[Call], Call | None] | None = None
         if self._skipping:
             self.skip = self._skipping[0].skip if len(self._skipping) == 1 else self._skip
+        self.skips_served: Callable[[bytes], bool] | None = None
+        if len(self._skipping) == 1:
+            self.skips_served = quicker(self._skipping[0], "skips_served")
         self.told = Observers(self._skipping, Side.SERVER)
         self.counts = self._counting is not None
+        self.times = self.counts or self.tells_failures
         self.counters: dict[Hashable, CallCounter | None] = {}
         self.clock: Callable[[], float] = self._find_clock
 
     def counter(self, served: Served) -> CallCounter | None:
-        """What counts the plain calls of a method that a server has; None where each is to be told in full."""
+        """The counter for a method's plain calls; None if the observer wants to be told of each."""
         if served not in self.counters:
             self.counters[served] = _counter_of(self._counting, served.spec, self.told)
         return self.counters[served]
 
     def replied(self, counter: CallCounter, size: int, began: float) -> None:
-        """A call that began at this time has a result of so many bytes."""
-        counter.reply_bytes += size
+        """Count a call that began at this time, with a result of this size."""
         took_s = self.clock() - began
-        if took_s <= QUICK_S:
-            counter.quick += 1
-            counter.quick_s += took_s
-        else:
+        if not counter.replied(took_s, size):
             self.succeeded(counter, took_s)
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
-        """Tell a counter of a call that was not quick."""
+        """Tell a counter of a call that took long."""
         try:
             counter.succeeded(took_s)
         except Exception as problem:
@@ -122,7 +146,7 @@ class ServerObservers:
             self.told.log(self._counting, problem)
 
     def _find_clock(self) -> float:
-        self.clock = _clock_of(asyncio.get_running_loop())
+        self.clock = exact_clock(asyncio.get_running_loop())
         return self.clock()
 
     def _skip(self, call: Call) -> Call | None:
@@ -145,7 +169,7 @@ def _counter_of(observer: Observer | None, method: MethodSpec, observers: Observ
 
 
 class ClientObservers:
-    """Those who look at the calls of a client, built into its stack of handlers.
+    """The observers of a client, built into its stack of handlers.
 
     Args:
         observers: all of them.
@@ -158,6 +182,7 @@ class ClientObservers:
         )
         self._told = [observer for observer in wanting if observer is not self._counting]
         self._all_skip = bool(self._told) and all(map(skips, self._told))
+        self._peer = ""
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
         """The handler below all middleware, with what sees the attempts.
@@ -166,6 +191,7 @@ class ClientObservers:
             handler: makes them.
             peer: the address that all go to, if there is only one.
         """
+        self._peer = peer
         if not self._all_skip:
             return observed_attempts(handler, asking(self._told), peer)
         told = observed_attempts(handler, self._told, peer)
@@ -173,16 +199,27 @@ class ClientObservers:
 
     def around_calls(self, handler: Handler) -> Handler:
         """The top of the stack, with what sees the calls."""
-        told = handler
+        told, skipped = handler, None
         if self._all_skip:
             look = self._told[0].skip if len(self._told) == 1 else self._skip
-            told = _chosen(handler, observed_calls(handler, self._told), look)
+            told = observed_calls(handler, self._told)
+            if len(self._told) == 1:
+                skipped = quicker(self._told[0], "skipped_calls")
+                is_told_once = quicker(self._told[0], "is_told_once", "begin", "end")
+                if is_told_once and self._peer and calls is not None and type(handler) is calls.Retrying:
+                    told = _told_once(handler, told, self._told[0], self._peer)
+            told = _chosen(handler, told, look)
         elif self._told:
             told = observed_calls(handler, asking(self._told))
+        choice: Any = None if calls is None else calls.Choice
         if self._counting is None:
-            return told
-        streams = observed_calls(handler, asking([self._counting, *self._told]))
-        return _counted(told, streams, self._counting)
+            return told if choice is None or skipped is None else choice(skipped, handler, told)
+        counting = _Counting(self._counting, observed_calls(handler, asking([self._counting, *self._told])))
+        otherwise = counting.around(told)
+        if calls is None or type(handler) is not calls.Retrying or (skipped is None and told is not handler):
+            return otherwise
+        top: Handler = choice(skipped, counting.around(handler), otherwise, counting.unary, handler)
+        return top
 
     def _skip(self, call: Call) -> Call | None:
         for observer in self._told:
@@ -197,7 +234,7 @@ class ClientObservers:
 
 
 def _chosen(passing: Handler, told: Handler, look: Callable[[Call], Call | None]) -> Handler:
-    """Makes a call by one of two handlers, after a quick look, without a coroutine of its own."""
+    """A handler that makes a call by one of two others, without a coroutine of its own."""
 
     def choose(call: Call) -> Awaitable[Any]:
         try:
@@ -209,12 +246,63 @@ def _chosen(passing: Handler, told: Handler, look: Callable[[Call], Call | None]
     return choose
 
 
-class _Attempts(Attempter):
-    """The same for attempts: these are passed over with their call."""
+def _told_once(handler: Any, told: Handler, observer: Observer, peer: str) -> Handler:
+    """A handler that tells an observer of plain calls, and of their first attempts only when these have failed.
+
+    Args:
+        handler: makes the calls: a `Retrying` of the compiled core.
+        told: makes all others.
+        observer: is told. It does not need to know how many bytes there were.
+        peer: the address that all calls go to.
+    """
+    whole, attempts = Observers([observer], Side.CLIENT), Observers([observer], Side.ATTEMPT)
+
+    def fail(seen: MadeCall, error: BaseException) -> None:
+        """Tell that the first attempt has failed."""
+        seen.attempts = 1
+        assert seen.context is not None
+        context, began = seen.context.copy(), seen.began_at
+        first = MadeCall(seen.call, Side.ATTEMPT, began, 0.0, peer, 1, observers=attempts, context=context)
+        first.begun = [(each, None) for each in attempts.each]
+        first.finish(error)
+
+    def recover(seen: MadeCall, call: Call, began: float, error: RpcError) -> Awaitable[Any]:
+        fail(seen, error)
+        again: Awaitable[Any] = handler.recover(msgspec.structs.replace(call, traffic=seen), began, error)
+        return again
+
+    async def make(call: Call) -> Any:
+        if call.method.kind is not CallKind.UNARY:
+            return await told(call)
+        context = contextvars.copy_context()
+        seen = MadeCall(call, Side.CLIENT, whole.clock(), 0.0, peer, observers=whole, context=context)
+        context.run(seen.begin)
+        seen.peer = ""  # which it has been told
+        try:
+            result = await handler(seen.call, functools.partial(recover, seen))
+        except BaseException as error:
+            if not seen.attempts:
+                fail(seen, error)
+            seen.finish(error)
+            seen.error = None  # whose frames have `seen`: a reference cycle
+            raise
+        seen.finish()
+        return result
+
+    return make
+
+
+class _Attempts(RetryableHandler):
+    """The same for attempts: they are skipped with their call.
+
+    Attributes:
+        unobserved: makes those.
+    """
 
     def __init__(self, passing: Handler, told: Handler) -> None:
-        self._passing = passing.attempt if isinstance(passing, Attempter) else _unrecovered(passing)
-        assert isinstance(told, Attempter)
+        self.unobserved = passing
+        self._passing = retryable(passing).attempt
+        assert isinstance(told, RetryableHandler)
         self._told = told.attempt
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
@@ -222,64 +310,88 @@ class _Attempts(Attempter):
         return (self._passing if call.traffic is None else self._told)(call, recover)
 
 
-def _unrecovered(handler: Handler) -> Callable[[Call, Recover | None], Awaitable[Any]]:
-    """A handler in the place of an attempter's method. It is one for datagrams, whose calls nobody makes again."""
+class CountedCalls:
+    """The plain calls of one method of a client, for what makes and counts them.
 
-    async def attempt(call: Call, recover: Recover | None) -> Any:
-        began = asyncio.get_running_loop().time()
+    Attributes:
+        counter: counts them,
+        clock: by this time.
+    """
+
+    __slots__ = ("_observer", "_observers", "clock", "counter")
+
+    def __init__(self, counter: CallCounter, observer: Observer, observers: Observers) -> None:
+        self.counter = counter
+        self.clock = exact_clock(asyncio.get_running_loop())
+        self._observer = observer
+        self._observers = observers
+
+    def succeeded(self, took_s: float) -> None:
+        """A call has a result, and took long."""
         try:
-            return await handler(call)
-        except RpcError as error:
-            if recover is None:
+            self.counter.succeeded(took_s)
+        except Exception as problem:
+            self._observers.log(self._observer, problem)
+
+    def failed(self, took_s: float, error: BaseException) -> None:
+        """A call has failed."""
+        is_refused = isinstance(error, RpcError) and error.executed is False
+        try:
+            self.counter.failed(took_s, code_of(error), error, refused=is_refused)
+        except Exception as problem:
+            self._observers.log(self._observer, problem)
+
+
+class _Counting:
+    """Has an observer count the plain calls of a client.
+
+    Attributes:
+        unary: the counted methods without streams, whose calls the compiled core may make.
+    """
+
+    def __init__(self, observer: Observer, told: Handler) -> None:
+        """`told` makes the calls that the observer wants to be told of."""
+        self._observer = observer
+        self._told = told
+        self._observers = Observers((), Side.CLIENT)
+        self._known: dict[str, CountedCalls | None] = {}  # by path, as interfaces may have the same methods
+        self.unary: dict[MethodSpec, CountedCalls] = {}
+
+    def around(self, handler: Handler) -> Handler:
+        """A handler that makes calls by another one, and counts them."""
+        known, find, told = self.unary.get, self._find, self._told
+
+        async def count(call: Call) -> Any:
+            counted = known(call.method) or find(call.method)
+            if counted is None:
+                return await told(call)
+            counter, clock = counted.counter, counted.clock
+            began = clock()
+            counter.begun += 1
+            try:
+                result = await handler(call)
+            except BaseException as error:
+                counted.failed(clock() - began, error)
                 raise
-            failure = error
-        try:
-            return await recover(call, began, failure)
-        finally:
-            del failure  # whose traceback has this frame: a circle
+            took_s = clock() - began
+            if not counter.replied(took_s, 0):
+                counted.succeeded(took_s)
+            return result
 
-    return attempt
+        return count
 
-
-def _counted(counted: Handler, told: Handler, observer: Observer) -> Handler:
-    """A handler that counts plain calls, and makes others by the handler that tells of them."""
-    counters: dict[str, CallCounter | None] = {}
-    known, clock, observers = counters.get, time.monotonic, Observers((), Side.CLIENT)
-
-    def first(method: MethodSpec) -> CallCounter | None:
-        """The counter of a method that was not called before, or has none."""
-        nonlocal clock
-        if method.path not in counters:
-            clock = _clock_of(asyncio.get_running_loop())
-            if len(counters) >= _MAX_COUNTERS:
-                counters.clear()
-            counters[method.path] = _counter_of(observer, method, observers)
-        return counters[method.path]
-
-    async def count(call: Call) -> Any:
-        counter = known(call.method.path) or first(call.method)
-        if counter is None:
-            return await told(call)
-        began = clock()
-        counter.begun += 1
-        try:
-            result = await counted(call)
-        except BaseException as error:
-            is_refused = isinstance(error, RpcError) and error.executed is False
-            try:
-                counter.failed(clock() - began, code_of(error), error, refused=is_refused)
-            except Exception as problem:
-                observers.log(observer, problem)
-            raise
-        took_s = clock() - began
-        if took_s <= QUICK_S:
-            counter.quick += 1
-            counter.quick_s += took_s
-        else:
-            try:
-                counter.succeeded(took_s)
-            except Exception as problem:
-                observers.log(observer, problem)
-        return result
-
-    return count
+    def _find(self, method: MethodSpec) -> CountedCalls | None:
+        """What counts the calls of a method that is called for the first time, or has streams; None if nothing does."""
+        if method.path not in self._known:
+            if len(self._known) >= _MAX_COUNTERS:
+                self._known.clear()
+            counter = _counter_of(self._observer, method, self._observers)
+            self._known[method.path] = (
+                None if counter is None else CountedCalls(counter, self._observer, self._observers)
+            )
+        counted = self._known[method.path]
+        if counted is not None and method.kind is CallKind.UNARY:
+            if len(self.unary) >= _MAX_COUNTERS:
+                self.unary.clear()
+            self.unary[method] = counted
+        return counted

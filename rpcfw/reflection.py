@@ -1,4 +1,4 @@
-"""What a server says about itself: its services, their methods and schemas, as an ordinary service."""
+"""`Reflection`, the service by which a server lists its services with their methods and schemas."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REFLECTION = "rpcfw.Reflection"
 
 @dataclasses.dataclass(frozen=True)
 class ServiceInfo:
-    """A service in a listing."""
+    """An entry in the list of services."""
 
     name: str
     version: str
@@ -45,7 +45,7 @@ class Reflection:
 
     @local
     def add(self, spec: ServiceSpec) -> None:
-        """Know one more service."""
+        """Add a service."""
         self._specs[spec.name] = spec
 
 

@@ -1,7 +1,7 @@
-"""The stream that a stub gives: its call begins with the first ask for an item, and ends when the stream is let go.
+"""The stream that a stub returns: its call begins when the first item is asked for, and ends when the stream is closed.
 
-A reader that waits for an item may be cancelled, and ask again. Not every stream of a middleware bears that: a task
-makes the call and asks in the reader's place, until the batches can be asked for directly.
+A reader may be cancelled while it waits for an item, and ask again. Not every stream of a middleware permits that, so a
+task makes the call, and asks for the first items in place of the reader.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Self
 
 from rpcfw.errors import Code, RpcError
-from rpcfw.items import Batch, Items, Waiters, batches_of, is_cancel_safe
+from rpcfw.items import Batch, Items, batches_of, is_cancel_safe
+from rpcfw.notifier import Notifier
 
 
 class ReplyStream(Items):
@@ -53,7 +54,7 @@ class _Reply:
         self._task: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
         self._given: Batch | BaseException | None = None  # what the task had to give, until somebody takes it
-        self._readers = Waiters()
+        self._readers = Notifier()
         self._asked: asyncio.Future[None] | None = None  # what the task waits for between two batches
         self._maker = _current_task()
         self._watches_maker = self._interrupted = False
@@ -75,7 +76,7 @@ class _Reply:
             await asyncio.wait([self._task])
             self._task = None  # its error keeps what it was cancelled in
         self._given = None
-        self._readers.wake()
+        self._readers.notify()
         await self._close_items()
 
     async def _close_items(self) -> None:
@@ -134,7 +135,7 @@ class _Reply:
             if self._asked is not None and not self._asked.done():
                 self._asked.set_result(None)
             asked = True
-            await self._readers.add()
+            await self._readers.next_change()
         given, self._given = self._given, None
         try:
             if isinstance(given, BaseException):
@@ -176,7 +177,7 @@ class _Reply:
 
     def _give(self, what: Batch | BaseException) -> None:
         self._given = what
-        self._readers.wake()
+        self._readers.notify()
 
     def _closed(self) -> RpcError:
         return RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before its end")

@@ -1,46 +1,45 @@
-"""The server: implementations, middleware and listeners wired together, limits, and an end that loses no call."""
+"""The server: implementations, middleware and listeners are wired together, started, and closed.
+
+How it ends without losing a call is in `drain`, which methods it has in `served_methods`.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from types import CodeType, TracebackType
-from typing import Any, Literal, Self
+from types import TracebackType
+from typing import Any, Self
 
-from rpcfw.call import Middleware
-from rpcfw.chance import new_rng
-from rpcfw.connection.datagram import Datagrams
-from rpcfw.connection.exchange import Table
-from rpcfw.connection.resources import Resources
-from rpcfw.connection.server_connections import ServerConnections
-from rpcfw.connection.server_limits import Limits
-from rpcfw.connection.spin import Spin
-from rpcfw.dispatcher import Dispatcher, ServedMethod, ServerProtocol
-from rpcfw.dispatcher.gate import Gate
-from rpcfw.endpoint import Endpoint
-from rpcfw.errors import InterfaceError
-from rpcfw.health import Health
-from rpcfw.interface import ServiceSpec, check_handled, implemented_spec, spec_of, specs_of
-from rpcfw.lifespan import PATIENCE_S, Lifespan, LifespanSource
-from rpcfw.limiter.lag import LagMeter
-from rpcfw.method_codec import codec_of
-from rpcfw.middleware import Dedupe
-from rpcfw.mistakes import (
+from rpcfw.argument_checks import (
     check_instance,
     check_middleware,
     check_number,
     check_objects,
     explains_names,
 )
+from rpcfw.call import Middleware
+from rpcfw.connection.busy_poller import BusyPoller
+from rpcfw.connection.datagram import Datagrams, has_transport
+from rpcfw.connection.resources import Resources
+from rpcfw.connection.server_connections import ServerConnections
+from rpcfw.connection.server_limits import Limits
+from rpcfw.dispatcher import Dispatcher, ServerProtocol
+from rpcfw.dispatcher.gate import Gate
+from rpcfw.drain import ENDING_S, PARTING_S, Drain
+from rpcfw.endpoint import Endpoint
+from rpcfw.health import Health
+from rpcfw.interface import check_handled
+from rpcfw.lifespan import PATIENCE_S, Lifespan, LifespanSource
+from rpcfw.limiter.lag import LagMeter
 from rpcfw.observation import Observers, attached, check_observers
 from rpcfw.observer import Observer, Side
 from rpcfw.offload import Executors
 from rpcfw.quick_looks import ServerObservers
 from rpcfw.reflection import Reflection
-from rpcfw.skeleton import handlers_of
+from rpcfw.rng import new_rng
+from rpcfw.served_methods import serve_methods, services_of
 from rpcfw.transport import (
     TcpTransport,
     TlsTransport,
@@ -49,20 +48,15 @@ from rpcfw.transport import (
     without_overlap,
 )
 from rpcfw.watchdog import Watchdog
-from rpcfw.wire.handshake import Hello, MethodEntry
-from rpcfw.wire.reader import Budget
+from rpcfw.wire.budget import Budget
 
 logger = logging.getLogger("rpcfw")
 
 __all__ = ["Limits", "Server", "serve"]
 
-_ENDING_S = 1.0
-"""How long handlers may take to end once they are cancelled, and links to deliver their last bytes."""
-_PARTING_S = 2.0
-"""How long a drain waits for registries to take a server off their lists."""
 _LAG_INTERVAL_S = 0.5
 _MAX_UNHEALTHY = 64
-"""So many services a heartbeat names; its reader takes no more."""
+"""The number of unhealthy services that a heartbeat names; its reader takes no more."""
 
 
 class Server:
@@ -75,7 +69,7 @@ class Server:
         limits: what is refused, and when.
         grace_s: how long a drain waits for calls in progress, in seconds.
         dev: send tracebacks of unexpected errors to the caller.
-        transports: by scheme; the standard ones unless given.
+        transports: by scheme; by default the standard ones.
         observers: are told of each call, and of each request that is refused; see `Observer`.
         lifespan: what is open while the server serves, such as a pool of database connections: an async context
             manager, or a function that gives one. It is entered before the server listens, and left after the drain.
@@ -83,7 +77,7 @@ class Server:
 
     Attributes:
         protocols: as they were given; each knows where it listens.
-        health: how the services do; clients hear of it by heartbeats.
+        health: of the services; clients are told by heartbeats.
         instance: names this run of the server.
         implementations: what it was given to serve.
 
@@ -117,9 +111,12 @@ class Server:
         self._listen = self._listenable(listen)
         self._lifespan = None if lifespan is None else Lifespan(lifespan, self._begin_drain)
         self.implementations = implementations
+        self.middleware = tuple(middleware)
         check_observers(observers)
         check_objects(protocols, "protocols", "drain", "Http()")
-        self._resources = Resources(Budget(self.limits.max_memory_bytes), Spin(self.limits.spin_turns))
+        self._resources = Resources(
+            Budget(self.limits.max_memory_bytes), BusyPoller(self.limits.busy_poll_turns)
+        )
         self._dispatcher = Dispatcher(
             self._resources.budget,
             self.limits.connection,
@@ -127,29 +124,29 @@ class Server:
             dev=dev,
         )
         self._executors = Executors(self.limits.threads, self.limits.processes)
-        served = _services_of(implementations)
+        served = services_of(implementations)
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
-        self._codes: dict[CodeType, str] = {}
         self.health = Health(spec.name for spec in self.specs)
         self.instance = f"{new_rng().getrandbits(64):016x}"
-        own = _services_of([Reflection(self.specs), self.health])
-        table = self._make_table([*served, *own], middleware)
+        own = services_of([Reflection(self.specs), self.health])
+        methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
+        self._codes = methods.codes
+        self._dispatcher.methods = methods.by_name
         self._dispatcher.gate = Gate(middleware)
         self._connections = ServerConnections(
-            self.limits, self._resources, table, self._dispatcher, self._report_load
+            self.limits, self._resources, methods.table, self._dispatcher, self._report_load
         )
         self._observers: list[Observer] = []
         self._observe(observers)
         self._datagrams = Datagrams(self._dispatcher)
         self.protocols = tuple(protocols)
+        self._drain = Drain(self._dispatcher, self._connections, self._datagrams, self.protocols)
         self._lag = LagMeter(_LAG_INTERVAL_S)
         self._is_started = False
         self._started_at = 0.0
-        self._before_drain: list[Callable[[], Awaitable[None]]] = []
         self._watchdog: Watchdog | None = None
         self._drained: asyncio.Task[None] | None = None
-        self._cut = asyncio.Event()
         self._closed = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -274,10 +271,10 @@ class Server:
         self._dispatcher.start()
         try:
             for endpoint in self._listen:
-                if endpoint.scheme == "udp":
-                    await self._datagrams.listen(endpoint)
-                else:
+                if endpoint.scheme in self._transports:
                     await self._connections.listen(endpoint, self._transports[endpoint.scheme])
+                else:
+                    await self._datagrams.listen(endpoint)
             for protocol in self.protocols:
                 begun.append(protocol)
                 await protocol.start(self._dispatcher)
@@ -285,7 +282,7 @@ class Server:
             self._connections.hang_up()
             self._datagrams.close()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_ENDING_S):
+                async with asyncio.timeout(ENDING_S):
                     await asyncio.gather(*(protocol.close() for protocol in begun), return_exceptions=True)
             raise
         self._started_at = asyncio.get_running_loop().time()
@@ -296,11 +293,11 @@ class Server:
             self._watchdog.start()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
-        """Have something done first when the server begins to drain, such as being taken off a registry's list.
+        """Have a function called first when the server begins to drain, such as one that leaves a registry.
 
         It is waited for a moment only, and not at all when the server is closed at once.
         """
-        self._before_drain.append(leave)
+        self._drain.before.append(leave)
 
     async def drain(self, grace_s: float | None = None) -> None:
         """Stop without losing a call: listen no more, ask clients to go, let calls end, for at most the grace.
@@ -313,19 +310,19 @@ class Server:
         try:
             await asyncio.shield(self._begin_drain(grace_s))  # the drain goes on if this caller is cancelled
         except asyncio.CancelledError:
-            self._cut.set()
+            self._drain.cut.set()
             raise
 
     def _begin_drain(self, grace_s: float | None = None) -> asyncio.Task[None]:
         if self._drained is None:
             self._drained = asyncio.get_running_loop().create_task(
-                self._drain(self.grace_s if grace_s is None else grace_s)
+                self._end(self.grace_s if grace_s is None else grace_s)
             )
         return self._drained
 
     async def close(self) -> None:
-        """Stop at once, also amid a drain: running handlers are cancelled, their callers get UNAVAILABLE."""
-        self._cut.set()
+        """Stop at once, also during a drain: running handlers are cancelled, their callers get UNAVAILABLE."""
+        self._drain.cut.set()
         await self.drain(0.0)
 
     async def wait_closed(self) -> None:
@@ -343,38 +340,11 @@ class Server:
     def _listenable(self, listen: Sequence[str | Endpoint]) -> list[Endpoint]:
         endpoints = without_overlap([Endpoint.parse(endpoint) for endpoint in listen])
         for endpoint in endpoints:
-            if endpoint.scheme not in self._transports and endpoint.scheme != "udp":
+            if not has_transport(endpoint, self._transports):
                 raise ValueError(
                     f"{endpoint} needs a transport for {endpoint.scheme}://, and this server has none"
                 )
         return endpoints
-
-    def _make_table(
-        self, served: Sequence[tuple[Any, ServiceSpec]], middleware: Sequence[Middleware]
-    ) -> Table:
-        entries: list[ServedMethod | None] = [None]
-        by_name: dict[str, ServedMethod] = {}
-        services: dict[str, tuple[str, dict[str, MethodEntry]]] = {}
-        for implementation, spec in served:
-            if spec.name in services:
-                raise InterfaceError(
-                    f"two implementations serve {spec.name!r}; give one of the services another name"
-                )
-            methods: dict[str, MethodEntry] = {}
-            for method, handler in handlers_of(implementation, spec, self._executors).items():
-                entry = ServedMethod(codec_of(method), handler, middleware)
-                methods[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
-                by_name[method.path] = entry
-                entries.append(entry)
-                code = getattr(inspect.unwrap(getattr(implementation, method.attribute)), "__code__", None)
-                if code is not None:
-                    self._codes[code] = method.path
-            services[spec.name] = (spec.version, methods)
-        memory = next((wrap.memory for wrap in middleware if isinstance(wrap, Dedupe)), "")
-        _check_dedupe(middleware)
-        self._dispatcher.methods = by_name
-        hello = Hello(self.limits.connection, services, memory)
-        return Table(entries, hello)
 
     def _report_load(self) -> dict[str, Any]:
         load: dict[str, Any] = {
@@ -390,121 +360,36 @@ class Server:
             load["unhealthy"] = unhealthy
         return load
 
-    async def _drain(self, grace_s: float) -> None:
-        loop = asyncio.get_running_loop()
+    async def _end(self, grace_s: float) -> None:
+        loop, drain = asyncio.get_running_loop(), self._drain
         ends_at = loop.time() + grace_s
-        if self._before_drain and grace_s > 0:
-            await self._part(min(grace_s, _PARTING_S))
+        if drain.before and grace_s > 0:
+            await drain.run_hooks(min(grace_s, PARTING_S))
         self._dispatcher.draining = True
         self.health.end()
         self._connections.hang_up()
         try:
             self._connections.send_away()
-            await self._until_quiet(max(0.0, ends_at - loop.time()))
+            await drain.wait_for_calls(max(0.0, ends_at - loop.time()))
         finally:
-            await self._stop(ends_at)
-
-    async def _part(self, patience_s: float) -> None:
-        """Do what is to be done before a drain, no longer than the patience or the cut."""
-        parting = asyncio.gather(*(leave() for leave in self._before_drain), return_exceptions=True)
-        cut = asyncio.ensure_future(self._cut.wait())
-        either: list[asyncio.Future[Any]] = [parting, cut]
-        try:
-            await asyncio.wait(either, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            cut.cancel()
-        if not parting.done():
-            parting.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await parting
-            logger.warning("a registry did not take this server off its list within %g s", patience_s)
-            return
-        for outcome in parting.result():
-            if isinstance(outcome, Exception):
-                logger.warning("before the drain: %s", outcome)
-
-    async def _until_quiet(self, grace_s: float) -> None:
-        """Wait until clients have left, and all protocols are drained; no longer than the grace, or the cut."""
-        waiting = [asyncio.ensure_future(event) for event in (self._quiet(), self._cut.wait())]
-        try:
-            await asyncio.wait(waiting, timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in waiting:
-                task.cancel()
-
-    async def _quiet(self) -> None:
-        await self._tell_protocols("drain")
-        while self._connections or self._dispatcher.is_busy:
-            await self._connections.emptied()
-            await self._dispatcher.idle()
-
-    async def _tell_protocols(self, what: Literal["drain", "close"]) -> None:
-        ending = [getattr(protocol, what)() for protocol in self.protocols]
-        outcomes = await asyncio.gather(*ending, return_exceptions=True)
-        for protocol, outcome in zip(self.protocols, outcomes, strict=True):
-            if isinstance(outcome, Exception):
-                logger.error("%r failed to %s", protocol, what, exc_info=outcome)
-
-    async def _stop(self, ends_at: float) -> None:
-        self._datagrams.close()
-        cut_off = self._connections.cut_off()
-        self._dispatcher.cut_off()
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_ENDING_S):
-                    await self._connections.emptied()
-                    await asyncio.gather(*(connection.session.wait_closed() for connection in cut_off))
-                    await self._dispatcher.idle()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_ENDING_S):
-                    await self._tell_protocols("close")
-            await self._connections.wait_closed()
-        finally:  # also when the loop is torn down meanwhile
-            self._dispatcher.close()
-            self._executors.close()
-            self._lag.stop()
-            if self._watchdog is not None:
-                self._watchdog.stop()
             try:
-                if self._lifespan is not None:
-                    rest_s = 0.0 if self._cut.is_set() else ends_at - asyncio.get_running_loop().time()
-                    await self._lifespan.leave(max(rest_s, PATIENCE_S))
-            finally:
-                self._closed.set()
+                await drain.cut_off()
+            finally:  # also when the loop is torn down meanwhile
+                await self._close_rest(ends_at)
 
-
-def _services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]:
-    """Each implementation with each of its services. What is the first of one is no further service of another."""
-    firsts = [spec_of(implementation) for implementation in implementations]
-    names = {spec.name for spec in firsts}
-    return [
-        (implementation, implemented_spec(spec, implementation))
-        for implementation, first in zip(implementations, firsts, strict=True)
-        for spec in specs_of(implementation)
-        if spec is first or spec.name not in names
-    ]
-
-
-def _check_dedupe(middleware: Sequence[Middleware]) -> None:
-    """Refuse a `Dedupe` that would answer callers before anybody asks who they are, or that no client would know of.
-
-    Raises ValueError.
-    """
-    remembers = False
-    for wrap in middleware:
-        remembers = remembers or isinstance(wrap, Dedupe)
-        for each in getattr(wrap, "scoped", (wrap,)):  # of `only_for`
-            if each is not wrap and isinstance(each, Dedupe):
-                raise ValueError(
-                    "middleware: only_for(..., Dedupe()) remembers some methods, and clients are told of a whole "
-                    "server whether it does; write Dedupe() itself, which passes calls without a key"
-                )
-            if remembers and callable(getattr(each, "admit", None)):
-                name = type(each).__name__
-                raise ValueError(
-                    f"middleware: Dedupe stands before {name} and would tell strangers the results that it remembers; "
-                    f"write [{name}(...), Dedupe()]"
-                )
+    async def _close_rest(self, ends_at: float) -> None:
+        """Close what the server had beside its connections."""
+        self._dispatcher.close()
+        self._executors.close()
+        self._lag.stop()
+        if self._watchdog is not None:
+            self._watchdog.stop()
+        try:
+            if self._lifespan is not None:
+                rest_s = 0.0 if self._drain.cut.is_set() else ends_at - asyncio.get_running_loop().time()
+                await self._lifespan.leave(max(rest_s, PATIENCE_S))
+        finally:
+            self._closed.set()
 
 
 @explains_names
@@ -532,7 +417,7 @@ def serve(  # noqa: PLR0913  # what a server is made of, one each
         limits: see `Limits`.
         grace_s: how long leaving the server waits for calls in progress, in seconds.
         dev: send tracebacks of unexpected errors to callers; never in production.
-        transports: by scheme; the standard ones unless given.
+        transports: by scheme; by default the standard ones.
         observers: are told of each call, and of each request that is refused; see `Observer`.
         lifespan: what is open while the server serves, such as a pool of database connections: an async context
             manager, or a function that gives one. It is entered before the server listens, and left after the drain.

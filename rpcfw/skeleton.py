@@ -1,6 +1,6 @@
-"""A server's objects as handlers: a call comes in, the method of that name is called with its arguments.
+"""Turns an object into handlers: each calls the method of its name with the arguments of a call.
 
-Here a method is found and judged; where it runs off the loop is a matter of `offload`.
+Methods are found and checked here. How one runs in a thread or in another process is in `offload`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _stream_handler(call_it: Callable[..., Any]) -> Handler:
 
 
 def _refuse_if_unwritten(implementation: Any, function: Callable[..., Any], method: MethodSpec) -> None:
-    """An interface's own function, inherited, is no implementation unless it has a body."""
+    """Refuse a method that is only inherited from the interface, unless it has a body there."""
     written = getattr(function, "__func__", function)
     for cls in type(implementation).__mro__:
         if cls.__dict__.get(method.attribute) is written:
@@ -107,9 +107,9 @@ def _refuse_if_unwritten(implementation: Any, function: Callable[..., Any], meth
 def _does_nothing(function: Any) -> bool:
     """Whether a body is `...`, `pass` or a docstring: it compiles to what such a body compiles to, as nothing else."""
     function = inspect.unwrap(function)
-    if (
-        not isinstance(function, FunctionType) or function.__code__.co_flags & _GENERATOR
-    ):  # an empty stream is one
+    if not isinstance(function, FunctionType):
+        return False
+    if function.__code__.co_flags & _GENERATOR:  # an empty stream
         return False
     return _steps(function) in (_steps(_empty), _steps(_empty_coroutine))
 

@@ -1,7 +1,7 @@
-"""The client's side of an interface: an object with its methods, each of which makes a call.
+"""Stubs: objects with the methods of an interface, each of which makes a call.
 
-Generated stubs and `make_stub`, which needs no generated file, are both thin: they name the method and hand its
-arguments to the client's handler, so both behave the same.
+Generated stubs and `make_stub`, which needs no generated file, both only name the method and hand its arguments to the
+client's handler, so both behave the same.
 """
 
 from __future__ import annotations
@@ -15,10 +15,14 @@ from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, ClassVar, Protocol, Self, TypeVar
 
-from rpcfw.call import Call, Handler, MetadataChanges, Route, add_metadata, check_timeout, serving
+from rpcfw import core
+from rpcfw.argument_checks import explains_names
+from rpcfw.call import Call, Handler, check_timeout, serving
+from rpcfw.call_route import CallRoute
+from rpcfw.core import choice, plain
 from rpcfw.errors import Code, InterfaceError, RpcError
 from rpcfw.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
-from rpcfw.mistakes import explains_names
+from rpcfw.metadata import MetadataChanges, add_metadata
 from rpcfw.reply_stream import ReplyStream
 from rpcfw.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
 
@@ -26,10 +30,11 @@ T = TypeVar("T")
 S = TypeVar("S")
 _FOREVER = math.inf
 _NAMED_CALLS = 100
-"""So many calls of a stub have their method's name."""
+"""The number of calls of a stub whose coroutines are named after their method."""
 _PASSED_S = -1e-9
-"""What is left of a time that is over: not 0, which would count as no option."""
+"""Stands for a timeout that has passed: not 0, which would count as no option."""
 _UNARY = CallKind.UNARY
+_COPIED = plain.Stub.__slots__
 
 
 class Caller(Protocol):
@@ -50,12 +55,10 @@ class Caller(Protocol):
         ...
 
 
-class Stub:
+class Stub(core.Stub):
     """Base of generated stubs. Cheap to make, shares the client's connections, safe for many tasks at a time."""
 
-    # a copy with options has them at hand as the original does, which it would not in a dict
-    __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_named_calls",
-                 "_reply_metadata", "_route", "_thread", "_timeout_s")  # fmt: skip
+    __slots__ = ()
 
     service: ClassVar[ServiceSpec]
 
@@ -69,10 +72,18 @@ class Stub:
         self._timeout_s: float | None = None
         self._metadata = b""
         self._reply_metadata: dict[str, str | bytes] | None = None
-        self._route: Route | None = None
+        self._route: CallRoute | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._client!r}>"
+
+    def __copy__(self) -> Self:
+        copied = type(self).__new__(type(self))
+        for name in _COPIED:
+            setattr(copied, name, getattr(self, name))
+        if hasattr(self, "__dict__"):
+            vars(copied).update(vars(self))
+        return copied
 
     @explains_names
     def with_options(
@@ -81,7 +92,7 @@ class Stub:
         timeout_s: float | None = None,
         metadata: MetadataChanges | None = None,
         reply_metadata: dict[str, str | bytes] | None = None,
-        route: Route | None = None,
+        route: CallRoute | None = None,
     ) -> Self:
         """A copy of this stub whose calls carry these options; what is not given stays.
 
@@ -119,7 +130,7 @@ class Stub:
         origin = serving()
         if origin is not None and origin.deadline < deadline and not origin.is_over:
             deadline = origin.deadline
-        handler = self._handler
+        handler: Handler = self._handler
         return handler(
             Call(method, arguments, deadline, self._metadata, self._reply_metadata, None, self._route)
         )
@@ -146,6 +157,10 @@ class Stub:
         return ReplyStream(method.path, functools.partial(self._call, method, arguments))
 
 
+if choice.calls is not None:
+    Stub._call = choice.calls.Stub._call  # type: ignore[method-assign]
+
+
 @explains_names
 def with_options(
     stub: S,
@@ -153,7 +168,7 @@ def with_options(
     timeout_s: float | None = None,
     metadata: MetadataChanges | None = None,
     reply_metadata: dict[str, str | bytes] | None = None,
-    route: Route | None = None,
+    route: CallRoute | None = None,
 ) -> S:
     """A copy of a stub whose calls carry these options: `Stub.with_options` for stubs that are typed as an interface.
 

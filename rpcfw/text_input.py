@@ -1,8 +1,7 @@
-"""Bytes of files and pipes as text, and JSON from that text, as people, editors and spreadsheets save them.
+"""Decodes text and JSON from files and pipes, in the forms that people, editors and spreadsheets save.
 
-Whatever rpcfw reads as text is decoded here. A mark at the beginning says the encoding (UTF-8, UTF-16, UTF-32), text
-without one is UTF-8, and the locale has no say. Legacy code pages cannot be told from each other: they are refused,
-with the line. Nothing here opens a file.
+The encoding is UTF-8, unless the file begins with the byte order mark of UTF-16 or UTF-32; the locale does not matter.
+Legacy encodings cannot be detected reliably, so they are an error that names the line. Nothing here opens a file.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any
 
 _READ_BYTES = 64 * 1024
 _SHOWN = 40
-"""Characters of a line that an error shows."""
+"""The number of characters of a line in an error message."""
 _DOUBLE_QUOTES = (
     "\N{LEFT DOUBLE QUOTATION MARK}\N{RIGHT DOUBLE QUOTATION MARK}\N{DOUBLE LOW-9 QUOTATION MARK}"
 )
@@ -24,11 +23,11 @@ _TYPOGRAPHIC = {**dict.fromkeys(_DOUBLE_QUOTES, '"'), **dict.fromkeys(_SINGLE_QU
 
 
 class TextError(ValueError):
-    """A text cannot be read.
+    """A text cannot be decoded or parsed.
 
     Attributes:
-        reason: what is wrong, with the value and how to fix it.
-        line: where, counted from 1; 0 when that is not known.
+        reason: what is wrong, and how to fix it.
+        line: the line, counted from 1; 0 if it is not known.
     """
 
     def __init__(self, reason: str, line: int = 0) -> None:
@@ -38,26 +37,28 @@ class TextError(ValueError):
 
 
 class RepeatedNameError(TextError):
-    """An object of a JSON text names a member twice, so that one of its values would be lost."""
+    """An object in a JSON text has the same name twice, so one of its values would be lost."""
 
 
 def text_of(data: bytes) -> str:
-    """All of a file as text, its lines ended by a newline each. Raises TextError."""
+    """Decode a whole file, and convert its line ends to newlines. Raises TextError."""
     encoding = json.detect_encoding(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         if not encoding.startswith("utf-8"):
-            raise TextError(f"not {encoding.upper()}, as it begins; save it as UTF-8") from None
+            raise TextError(
+                f"it begins like {encoding.upper()}, but is not valid; save it as UTF-8"
+            ) from None
         raise _not_utf8(data, error.start) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
-    """Lines as they come, without their ends. Raises TextError.
+    """Decode a stream line by line, without line ends. Raises TextError.
 
     Args:
-        read: gives at most so many bytes, and none at the end.
+        read: reads up to the given number of bytes, and returns none at the end.
     """
     part = read(_READ_BYTES)
     if not json.detect_encoding(part).startswith("utf-8"):
@@ -79,7 +80,7 @@ def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
 
 
 def json_of(text: str) -> Any:
-    """The value of a JSON text, in which no object names a member twice. Raises TextError."""
+    """Parse a JSON text. Raises TextError, also for an object that has a name twice."""
     try:
         return json.loads(text, object_pairs_hook=_object)
     except json.JSONDecodeError as error:
@@ -89,15 +90,15 @@ def json_of(text: str) -> Any:
         line = text.count("\n", 0, places[1].start()) + 1 if len(places) == 2 else 0
         raise RepeatedNameError(f"{error.name!r} is there twice; keep one of them", line) from None
     except RecursionError:
-        raise TextError("too many values inside each other") from None
+        raise TextError("values are nested too deeply") from None
 
 
 def hint_at(text: str, at: int) -> str:
-    """How to fix what editors, word processors and habits put into a text, to be added to a parser's error.
+    """A hint for common errors, such as typographic quotes, to append to a parser's message.
 
     Args:
-        text: what could not be parsed.
-        at: where the parser gave up.
+        text: the text that could not be parsed.
+        at: the position of the error.
     """
     if not text.strip():
         return "; it is empty"
@@ -105,7 +106,7 @@ def hint_at(text: str, at: int) -> str:
     first = rest[:1]
     if first.isspace() and not first.isascii():
         return f"; U+{ord(first):04X} is not a plain space, type one in its place"
-    if first == ",":  # where Python 3.13 gives up
+    if first == ",":  # Python 3.13 reports this position
         before, first = ",", text[at + 1 :].lstrip()[:1]
     if first in ("}", "]") and before.endswith(","):
         return f"; leave out the comma before {first}"
@@ -114,14 +115,14 @@ def hint_at(text: str, at: int) -> str:
     if rest.startswith(("//", "/*", "#")):
         return "; leave out the comment"
     quote = first if first in _TYPOGRAPHIC else ""
-    if first in ('"', "'"):  # a text that begins plainly and does not end so
+    if first in ('"', "'"):  # a string that only ends with a typographic quote
         quote = next((character for character in rest if character in _TYPOGRAPHIC), "")
     return f"; {quote} is a typographic quote, write {_TYPOGRAPHIC[quote]}" if quote else ""
 
 
 def _line(data: bytes, number: int) -> str:
     try:
-        return data.decode().removeprefix("\ufeff")  # also where files were joined
+        return data.decode().removeprefix("\ufeff")  # also within a file, if several were concatenated
     except UnicodeDecodeError as error:
         raise TextError(_not_utf8(data, error.start).reason, number) from None
 

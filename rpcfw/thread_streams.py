@@ -1,6 +1,6 @@
-"""Streams between threads and an event loop: plain iterables that a call reads, items that a thread takes.
+"""Streams between threads and an event loop: iterables that a call reads, and items that a thread takes.
 
-For the blocking client, whose loop runs in a thread of its own.
+They are for the blocking client, whose loop runs in a thread of its own.
 """
 
 from __future__ import annotations

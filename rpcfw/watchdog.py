@@ -1,7 +1,7 @@
-"""Names what blocks the event loop: a thread looks whether the loop still turns, and whose code it is stuck in.
+"""`Watchdog` reports code that blocks the event loop, from a thread that watches the loop.
 
-A blocked loop answers no call, no heartbeat and no health check, so the guilty method and its stack go to the log
-while it is still blocked. After asyncio's slow-callback warning, which only speaks when it is over.
+A blocked loop answers no calls, heartbeats or health checks, so the method and its stack are logged while it is still
+blocked. asyncio's own warning about slow callbacks only comes afterwards.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _LOOKS_PER_THRESHOLD = 4
 
 
 class Watchdog:
-    """Watches one loop from a thread of its own. Start it on the loop; `stop` ends the thread.
+    """Watches an event loop from a separate thread. Call `start` on the loop; `stop` ends the thread.
 
     Args:
-        threshold_s: how long one turn of the loop may take before it is reported; each block is reported once.
-        methods: the code of each handler with the name to report it by.
+        threshold_s: the time that one iteration of the loop may take. A longer one is reported once.
+        methods: maps the code of each handler to its name for reports.
     """
 
     def __init__(self, threshold_s: float, methods: Mapping[CodeType, str]) -> None:
@@ -37,10 +37,10 @@ class Watchdog:
         self.reports = 0
 
     def start(self) -> None:
-        """Begin to watch the running loop, from its own thread. A loop that is simulated is not watched."""
+        """Watch the running loop. A simulated loop is not watched."""
         self._loop = asyncio.get_running_loop()
         if getattr(self._loop, "is_simulated", False):
-            return  # its time is virtual, and what blocks there is refused
+            return  # its time is virtual, and it raises an error for blocking calls
         self._turn()
         watched = threading.get_ident()
         self._thread = threading.Thread(
@@ -49,7 +49,7 @@ class Watchdog:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop watching."""
+        """Stop watching and end the thread."""
         self._stopped.set()
         if self._timer is not None:
             self._timer.cancel()

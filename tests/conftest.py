@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import faulthandler
+import gc
 import os
 import signal
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -132,3 +133,11 @@ async def _loop_left_empty() -> AsyncIterator[None]:
             )
         turns += 1
         await asyncio.sleep(0)
+
+
+@pytest.fixture
+def small_heap() -> Iterator[None]:
+    """The collector passes over what other tests have left: to look through that takes it half a second each time."""
+    gc.freeze()
+    yield
+    gc.unfreeze()

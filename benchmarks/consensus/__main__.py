@@ -1,12 +1,12 @@
-"""Replicated writes a second: three servers and a remote client, `rpcfw_raft` beside PySyncObj in the same run.
+"""Replicated writes per second with three servers and a remote client: `rpcfw_raft` and PySyncObj in the same run.
 
     python -m benchmarks.consensus [--seconds 2] [--rounds 3] [--json FILE]
     python -m benchmarks.consensus --lone
 
-The latter measures lone writes alone, with one trip to the storage's thread a write as it is, and with two.
+With --lone, only single writes are measured: as they are, with one trip to the storage thread, and with two.
 
-A write is done when a majority has it, and with `rpcfw_raft` on its disks. A round measures every subject before the
-next round begins; the table has the medians.
+A write is complete when a majority has it, with `rpcfw_raft` on disk. Each round measures every subject before the next
+round begins. The table shows medians.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ SERVERS = 3
 DEPTHS = (1, 64, 1000)
 PATIENCE_S = 60.0
 LONE_MS = 1.0
-"""A write that is alone may take so long beside the sync of the disk."""
+"""Time that a single write may take in addition to the sync of the disk."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Subject:
-    """What is measured.
+    """A subject of the measurement.
 
     Attributes:
-        name: for the table.
-        module: which has its processes.
-        scheme: what its addresses begin with.
-        flags: of all its processes.
-        has_folder: whether a server is given one, for its journal.
+        name: as shown in the table.
+        module: the module that runs as its processes.
+        scheme: the prefix of its addresses.
+        flags: arguments for all its processes.
+        has_folder: whether a server needs a folder for its journal.
     """
 
     name: str
@@ -67,7 +67,7 @@ Samples = dict[tuple[str, int], list[Sample]]
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of loopback that nobody listens on, below those that systems give to outgoing connections."""
+    """Unused ports on loopback, below the range that the system uses for outgoing connections."""
     found: list[int] = []
     for port in random.SystemRandom().sample(range(20_000, 32_000), 1000):
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -80,7 +80,10 @@ def free_ports(count: int) -> list[int]:
 
 @contextlib.contextmanager
 def client_of(subject: Subject, folder: Path) -> Iterator[tuple[Process, list[int]]]:
-    """A client that is ready, and the ids of its servers' processes. Raises SubjectFailed."""
+    """Start the servers and a client.
+
+    Returns the client when it is ready, with the process ids of the servers. Raises SubjectFailed.
+    """
     places = [f"{subject.scheme}127.0.0.1:{port}" for port in free_ports(SERVERS)]
     with contextlib.ExitStack() as stack:
 
@@ -104,7 +107,7 @@ def client_of(subject: Subject, folder: Path) -> Iterator[tuple[Process, list[in
 def measure(
     subjects: Sequence[Subject], rounds: int, seconds: float, depths: Sequence[int] = DEPTHS
 ) -> Samples:
-    """All subjects, round after round. One that fails is left out, and said."""
+    """Measure all subjects in each round. One that fails is reported and left out."""
     samples: Samples = {}
     for turn in range(rounds):
         for subject in subjects:
@@ -125,7 +128,7 @@ def measure(
 
 
 def sync_ms(folder: Path, count: int = 200) -> float:
-    """The median time that the disk takes to sync a small write."""
+    """Median time that the disk takes to sync a small write."""
     took: list[float] = []
     with (folder / "probe").open("wb", buffering=0) as file:
         for _ in range(count):
@@ -137,13 +140,13 @@ def sync_ms(folder: Path, count: int = 200) -> float:
 
 
 def per_s(samples: Samples, subject: Subject, depth: int) -> float | None:
-    """The median over the rounds."""
+    """Writes per second, the median of all rounds."""
     found = [sample.count / sample.elapsed_s for sample in samples.get((subject.name, depth), [])]
     return statistics.median(found) if found else None
 
 
 def processor_us(samples: Samples, subject: Subject, depth: int) -> float | None:
-    """What a write costs client and servers together; other programs on the machine hardly change that."""
+    """Processor time per write, of client and servers together. Other programs on the machine hardly affect it."""
     found = [
         (sample.client_cpu_s + sample.server_cpu_s) / sample.count * 1e6
         for sample in samples.get((subject.name, depth), [])
@@ -153,13 +156,13 @@ def processor_us(samples: Samples, subject: Subject, depth: int) -> float | None
 
 
 def p50_ms(samples: Samples, subject: Subject) -> float | None:
-    """How long a lone write takes."""
+    """Latency of a single write."""
     found = [statistics.median(sample.latencies_us) for sample in samples.get((subject.name, 1), [])]
     return statistics.median(found) / 1000 if found else None
 
 
 def aims(samples: Samples, disk_ms: float) -> list[tuple[str, float | None, float, bool]]:
-    """What was aimed at: in words, the figure, the aim, and whether more is better."""
+    """The goals: a description, the figure, the target, and whether more is better."""
 
     def ratio(one: Subject, other: Subject, depth: int) -> float | None:
         figure, base = per_s(samples, one, depth), per_s(samples, other, depth)
@@ -176,7 +179,7 @@ def aims(samples: Samples, disk_ms: float) -> list[tuple[str, float | None, floa
 
 
 def lone(rounds: int, seconds: float) -> int:
-    """Measure lone writes, each round beside the disk."""
+    """Measure single writes, and the disk in the same rounds."""
     subjects, beside = (TWO_TRIPS, SYNCED), dict[str, list[float]]()
     for _ in range(rounds):
         samples = measure(subjects, 1, seconds, depths=(1,))
@@ -196,7 +199,7 @@ def lone(rounds: int, seconds: float) -> int:
 
 
 def main() -> int:
-    """Measure, and show it."""
+    """Run the measurement and print the results."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.consensus", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--seconds", type=float, default=2.0, help="for each figure (default: %(default)s)")

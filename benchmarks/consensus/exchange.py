@@ -1,4 +1,4 @@
-"""What the processes of a measurement say to the one that started them: a line of JSON each way."""
+"""Communication between the measuring process and the ones that it starts: lines of JSON."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ def say(told: dict[str, Any]) -> None:
 
 
 async def input_ends() -> None:
-    """Wait until the process is told to end."""
+    """Wait until the standard input ends, which tells the process to end."""
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
 async def answer_tasks(run: Callable[[int, float], Awaitable[list[float]]]) -> None:
-    """Say that this client is ready, then do each task that is asked for.
+    """Report that this client is ready, then run each task that is requested.
 
     Args:
-        run: keeps so many writes in flight for so many seconds, and gives what each took, in microseconds.
+        run: keeps a number of writes in flight for a number of seconds. Returns their latencies in microseconds.
     """
     loop = asyncio.get_running_loop()
     say({"ready": True})

@@ -1,10 +1,10 @@
-"""A server, or the client, of a counter that PySyncObj replicates. It keeps nothing on a disk.
+"""A server, or the client, of a counter that PySyncObj replicates. It keeps nothing on disk.
 
     python -m benchmarks.consensus.on_pysyncobj serve [--tuned] HOST:PORT HOST:PORT HOST:PORT
     python -m benchmarks.consensus.on_pysyncobj measure [--tuned] HOST:PORT HOST:PORT HOST:PORT
 
-A server has the first of the addresses. The client is a node without a vote, which is how PySyncObj has remote ones.
-By default a leader sends entries every 100 ms, or when it has heard something; with --tuned every 2 ms.
+A server uses the first address. The client is a node without a vote, which is how remote clients of PySyncObj work. By
+default a leader sends entries every 100 ms, or when it has received something; with --tuned every 2 ms.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 from benchmarks.consensus.exchange import answer_tasks, input_ends, say
 
 _TUNED_S = 0.002
-"""Of the periods tried, 2 and 10 ms and no batches at all, the one with the most writes."""
+"""The fastest of the settings that were tried: 2 ms, 10 ms, and no batches."""
 
 
 class Counter(SyncObj):
@@ -39,7 +39,7 @@ class Counter(SyncObj):
 
 
 class Window:
-    """Keeps so many writes in flight: each answer is followed by another one, in PySyncObj's own thread."""
+    """Keeps a number of writes in flight: each answer starts another write, in PySyncObj's own thread."""
 
     def __init__(self, counter: Counter, in_flight: int, seconds: float) -> None:
         self._counter = counter

@@ -3,7 +3,7 @@
     python -m benchmarks.consensus.ours serve FOLDER [--no-sync | --two-trips] ADDRESS ADDRESS ADDRESS
     python -m benchmarks.consensus.ours measure ADDRESS ADDRESS ADDRESS
 
-A server has the first of the addresses.
+A server uses the first address.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Counter:
 
 
 class Unsynced(FileStorage):
-    """Leaves what is written to the system's memory."""
+    """Storage that does not sync, so that data may only be in the system's memory."""
 
     async def append(self, name: str, data: bytes, *, sync: bool = False) -> None:
         await super().append(name, data)
@@ -52,7 +52,7 @@ class Unsynced(FileStorage):
 
 
 class TwoTrips(FileStorage):
-    """Writes and syncs in two trips to the storage's thread, to see what one saves."""
+    """Storage that writes and syncs in two trips to its thread, to show what a single trip saves."""
 
     async def append(self, name: str, data: bytes, *, sync: bool = False) -> None:
         await super().append(name, data)
@@ -62,12 +62,12 @@ class TwoTrips(FileStorage):
 
 @rpcfw.service("bench.Log")
 class Log:
-    """Takes commands."""
+    """The service that accepts commands."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
 
-    @rpcfw.idempotent  # nobody minds a command that is counted twice
+    @rpcfw.idempotent  # it does not matter if a command is counted twice
     async def write(self, command: bytes) -> int:
         count: int = await self._member.propose(command)
         return count
@@ -88,7 +88,8 @@ async def measure(addresses: list[str]) -> None:
 
         async def write() -> None:
             while True:
-                with contextlib.suppress(rpcfw.RpcError):  # a leader is elected: this write takes longer
+                # no leader at the moment, so this write takes longer
+                with contextlib.suppress(rpcfw.RpcError):
                     await log.write(b"x" * 16)
                     return
                 await asyncio.sleep(RETRY_S)

@@ -1,1 +1,1 @@
-"""What the machine and the loop can do with no framework at all."""
+"""The limits of the machine and the event loop, without any framework."""

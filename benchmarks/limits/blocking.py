@@ -1,4 +1,4 @@
-"""Blocking sockets, no loop: payloads of 1 MiB into memory that is there already."""
+"""Payloads of 1 MiB over blocking sockets, without an event loop, into memory that exists already."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _answer(connection: socket.socket) -> None:
 
 
 def _fill(connection: socket.socket, buffer: memoryview) -> None:
-    """Receive as much as the buffer holds. Raises ConnectionError when the peer is gone before."""
+    """Fill the buffer. Raises ConnectionError if the peer closes the connection before that."""
     at = 0
     while at < len(buffer):
         count = connection.recv_into(buffer[at:])

@@ -1,4 +1,4 @@
-"""How soon bare uvloop is there."""
+"""The start time of bare uvloop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MESSAGE = b"hello"
 
 
 class Cold(Subject):
-    """Importing uvloop, and with it asyncio, is what no user of either can do without."""
+    """The import of uvloop and asyncio, which every user of them needs."""
 
     name = "raw uvloop"
     packages = ("uvloop",)

@@ -1,4 +1,4 @@
-"""Bare uvloop datagrams: sent in bursts, each confirmed by one datagram, so that none is lost for want of a buffer."""
+"""Datagrams over bare uvloop, sent in bursts. Each burst is confirmed by one datagram, so that no buffer overflows."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class _Server(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         self._count += 1
-        if data[0]:  # the last of a burst
+        if data[0]:  # the last datagram of a burst
             self._transport.sendto(self._count.to_bytes(4, "little"), addr)
             self._count = 0
 

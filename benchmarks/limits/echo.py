@@ -1,4 +1,4 @@
-"""Bare uvloop with messages of fixed sizes: calls awaited, calls driven by callbacks, and writes joined."""
+"""Messages of fixed sizes over bare uvloop: calls with await, calls with callbacks, and joined writes."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from benchmarks.subject import Sample, Subject, Task, Workload
 
 _CLIENTS = 16
 _SIZES = {Workload.ECHO: ECHO}
-"""All other workloads that call have the sizes of an Order."""
+"""All other workloads use the sizes of an Order."""
 
 
 class Awaited(Subject):
-    """The fair yardstick: one write for each call and each reply, and a future for each call."""
+    """The fair reference: one write for each call and each reply, and a future for each call."""
 
     name = "raw uvloop, awaited"
     packages = ("uvloop",)
@@ -95,7 +95,7 @@ class Awaited(Subject):
 
 
 class Batched(Awaited):
-    """Writes joined: what a loop can do when a system call carries more than one message."""
+    """Joined writes: the speed of a loop if one system call carries several messages."""
 
     name = "raw uvloop, batched"
     workloads = frozenset({Workload.GET_ORDER, Workload.ECHO, *streams.WORKLOADS})
@@ -114,7 +114,7 @@ class Batched(Awaited):
 
 
 class Counted(Batched):
-    """Streams of which nobody wants the items."""
+    """Streams whose items are counted but not decoded."""
 
     name = "raw uvloop, batched, only counted"
     workloads = streams.WORKLOADS
@@ -123,7 +123,7 @@ class Counted(Batched):
 
 
 class Callbacks(Awaited):
-    """No future and no task for a call: what the loop can do for who does without `await`."""
+    """Calls without future and task: the speed of a loop without `await`."""
 
     name = "raw uvloop, callbacks"
     workloads = frozenset({Workload.GET_ORDER, Workload.ECHO})
@@ -168,7 +168,7 @@ async def _drive(port: int, sizes: Sizes, in_flight: int, seconds: float) -> Sam
 
 
 class _OneReply(asyncio.Protocol):
-    """Sends one request, and tells when its reply has come."""
+    """Sends one request, and reports the reply."""
 
     def __init__(self, request: bytes) -> None:
         self._request = request

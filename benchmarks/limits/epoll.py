@@ -1,4 +1,7 @@
-"""Two C programs around epoll: what the machine can do with no interpreter. Compiled on the spot, in some 0.2 s."""
+"""Two C programs with epoll: the limit of the machine without an interpreter.
+
+They are compiled when needed, in about 0.2 s.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ class Epoll(Subject):
 
 
 def compiled() -> ctypes.CDLL:
-    """The library. Raises FileNotFoundError where there is no C compiler, CalledProcessError where it fails."""
+    """The compiled library. Raises FileNotFoundError without a C compiler, and CalledProcessError if that fails."""
     compiler = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
     if compiler is None:
         raise FileNotFoundError(

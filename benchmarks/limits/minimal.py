@@ -1,10 +1,10 @@
-"""The smallest server of bare uvloop: echoes what comes. Says where it listens, and serves."""
+"""The smallest server with bare uvloop. It prints its address, and sends back what it receives."""
 
 import asyncio
 
 
 class Echo(asyncio.Protocol):
-    """Sends back what it gets."""
+    """Sends back what it receives."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport: asyncio.Transport = transport  # type: ignore[assignment]  # a stream's

@@ -1,4 +1,4 @@
-"""Streams over bare uvloop: a frame of a header and a body for each item, and the writes joined."""
+"""Streams over bare uvloop: each item is a frame with header and body, and writes are joined."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _frame(body_bytes: int) -> bytes:
 
 
 class Frames:
-    """Writes so many frames, joined, for as long as the transport takes more."""
+    """Writes a number of frames, joined, while the transport accepts more."""
 
     def __init__(self, transport: asyncio.Transport, frame: bytes, count: int) -> None:
         self._transport = transport
@@ -34,12 +34,12 @@ class Frames:
         self._paused = False
 
     def resume(self) -> None:
-        """Write until paused, or to the end."""
+        """Write until the transport pauses, or to the end."""
         self._paused = False
         while self._left and not self._paused:
             queued: list[bytes] = []
             for _ in range(min(FLUSH_AFTER, self._left)):
-                queued.append(self._frame)  # noqa: PERF401  # an item at a time, as items come
+                queued.append(self._frame)  # noqa: PERF401  # item by item, as a server produces them
             self._left -= len(queued)
             self._transport.write(b"".join(queued))
 
@@ -49,14 +49,14 @@ class Frames:
 
 
 class Counter:
-    """Counts the frames in what arrives by their headers alone: more than a receiver can do that wants the items."""
+    """Counts received frames by their headers only, which is less than any real receiver does."""
 
     def __init__(self) -> None:
         self.count = 0
         self._rest = b""
 
     def feed(self, data: bytes) -> None:
-        """Bytes of any length."""
+        """Process received bytes of any length."""
         if self._rest:
             data = self._rest + data
         at, end, unpack, size = 0, len(data), _HEADER.unpack_from, _HEADER.size
@@ -70,7 +70,7 @@ class Counter:
 
 
 class Taker(Counter):
-    """Takes the body of each frame out as well, one by one, as bytes of their own."""
+    """Also copies the body of each frame to a bytes object."""
 
     def feed(self, data: bytes) -> None:
         if self._rest:
@@ -89,7 +89,7 @@ class Taker(Counter):
 
 
 class _Flow(asyncio.Protocol):
-    """Passes the transport's pauses on to what is being written."""
+    """Passes the transport's pauses on to the writer."""
 
     _frames: Frames | None = None
 
@@ -106,7 +106,7 @@ class _Flow(asyncio.Protocol):
 
 
 class Source(_Flow):
-    """The server of a stream: sends it each time it is asked to."""
+    """The server of a stream. It sends the stream for each request."""
 
     def __init__(self, frame: bytes, count: int) -> None:
         self._frame, self._count = frame, count
@@ -117,7 +117,7 @@ class Source(_Flow):
 
 
 class Sink(_Flow):
-    """The server that receives a stream: answers when it is complete."""
+    """The server that receives a stream. It answers when the stream is complete."""
 
     def __init__(self, counter: type[Counter]) -> None:
         self._counter = counter()
@@ -130,7 +130,7 @@ class Sink(_Flow):
 
 
 def factories(counter: type[Counter]) -> Mapping[str, Callable[[], asyncio.BaseProtocol]]:
-    """The servers of streams, by workload, which count what they receive so."""
+    """The servers for streams by workload, with this kind of counter."""
     return {
         Workload.SERVER_STREAM: functools.partial(Source, _frame(_TICK_BYTES), STREAM_ITEMS),
         Workload.ORDER_STREAM: functools.partial(Source, _frame(_ORDER_BYTES), STREAM_ITEMS // 10),
@@ -145,7 +145,7 @@ class _Client(_Flow):
         self._counter = counter()
 
     async def stream(self) -> int:
-        """One stream; how many items it had."""
+        """Run one stream. Returns the number of items."""
         self._done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         if self._sends:
             self._frames = Frames(self._transport, _frame(_TICK_BYTES), STREAM_ITEMS)
@@ -165,7 +165,7 @@ class _Client(_Flow):
 
 
 async def measure(port: int, task: Task, counter: type[Counter]) -> Sample:
-    """Streams, one after the other."""
+    """Run streams one after the other."""
     transport, client = await asyncio.get_running_loop().create_connection(
         lambda: _Client(task.workload, counter), "127.0.0.1", port
     )

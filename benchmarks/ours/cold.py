@@ -1,4 +1,4 @@
-"""How soon rpcfw is there, and how much memory a small server has."""
+"""The start time of rpcfw, and the memory of a small server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rpcfw.blocking import connect
 
 
 class Cold(Subject):
-    """A program that serves one service, called by a client that is there already."""
+    """A program that serves one service. The client runs already."""
 
     name = "rpcfw, rpcfw.serve"
     packages = ("rpcfw", "uvloop")
@@ -32,7 +32,7 @@ class Cold(Subject):
 
 
 class Run(Cold):
-    """The command that most servers are started by."""
+    """A server started by `rpcfw run`, as most are."""
 
     name = "rpcfw, rpcfw run"
     setting = "import rpcfw; the same service by `rpcfw run`"

@@ -1,4 +1,6 @@
-"""The services under measurement beside `benchmarks.orders`: payloads, streams, one-way calls, other message kinds."""
+"""Further services for measurements besides `benchmarks.orders`: payloads, streams, one-way calls, other kinds of
+messages.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from benchmarks.subject import LARGE_BYTES
 _SKUS = [f"sku-{number}" for number in range(5)]
 _NOTE = "n" * 64
 _ORDER_BYTES = 232
-"""What an Order takes on the wire."""
+"""Size of an Order on the wire."""
 _ARRIVAL_S = 0.05
 
 
@@ -35,7 +37,7 @@ class Tick:
 
 @rpcfw.service("bench.Payloads")
 class Payloads(Protocol):
-    """Bytes, few and many, and streams."""
+    """Small and large payloads, and streams."""
 
     async def echo(self, body: bytes) -> bytes: ...
 
@@ -51,7 +53,7 @@ class Payloads(Protocol):
 
 
 class PayloadStore(Payloads):
-    """Gives what it has in memory."""
+    """Returns data from memory."""
 
     def __init__(self) -> None:
         self._payload = bytes(LARGE_BYTES)
@@ -83,9 +85,17 @@ class PayloadStore(Payloads):
         return count
 
 
+class WaitingBook(OrderBook):
+    """An order book whose handler lets others run once."""
+
+    async def get_order(self, order_id: int) -> Order:
+        await asyncio.sleep(0)
+        return self._orders[order_id]
+
+
 @rpcfw.service("bench.Journal")
 class Journal:
-    """One-way calls, and how many arrived."""
+    """One-way calls, with a counter of those that arrived."""
 
     def __init__(self) -> None:
         self._seen = 0
@@ -97,7 +107,7 @@ class Journal:
         self._changed.set()
 
     async def arrived(self, expected: int) -> int:
-        """How many calls of `seen` there were; waits a moment for as many as are expected."""
+        """The number of calls of `seen` so far. Waits a moment for the expected number."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_ARRIVAL_S):
                 while self._seen < expected:
@@ -111,7 +121,7 @@ class Digest:
     """Calls that compute on the loop."""
 
     rounds = 220
-    """Digests of 1 KiB, a microsecond or two each."""
+    """Number of digests of 1 KiB. Each takes one or two microseconds."""
 
     async def compute(self, seed: int) -> str:
         data = seed.to_bytes(8, "little") * 128
@@ -200,7 +210,7 @@ class PlainOrders:
 
 @rpcfw.service("bench.RawOrders")
 class RawOrders:
-    """As many bytes as an Order has, which nobody looks into."""
+    """The same number of bytes as an Order, without decoding."""
 
     def __init__(self) -> None:
         self._order = bytes(_ORDER_BYTES)

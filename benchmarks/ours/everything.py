@@ -1,4 +1,4 @@
-"""The same call with all that a careful user turns on: what the features cost together."""
+"""The same call with all features that a careful user enables, to measure their total cost."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import rpcfw
 from benchmarks.ours.orders import Variant
 from benchmarks.subject import Subject
 from rpcfw.breaker import ConsecutiveFailures
-from rpcfw.middleware import CarryPriority, Retry
+from rpcfw.middleware import PropagatePriority, Retry
 
 _ENDPOINTS = 3
 
 
 class Counted:
-    """Middleware as a user writes it: counts calls by method."""
+    """Middleware like a user's: counts calls by method."""
 
     def __init__(self) -> None:
         self.calls: dict[str, int] = {}
@@ -30,7 +30,7 @@ class Counted:
 
 
 class Everything(Variant):
-    """Three listeners of one server process, so that as many cores work as for the plain call."""
+    """Three listeners in one server process, so that the number of busy cores is the same as for the plain call."""
 
     name = "rpcfw, everything on"
     setting = "deadline, metadata, 3 middleware, PowerOfTwo over 3 endpoints of one server process, breaker, heartbeats"
@@ -44,7 +44,7 @@ class Everything(Variant):
     def connect(self, address: str) -> rpcfw.Client:
         return rpcfw.connect(
             *address.split(),
-            middleware=[Counted(), CarryPriority(), Retry()],
+            middleware=[Counted(), PropagatePriority(), Retry()],
             cluster=rpcfw.ClusterOptions(breaker=ConsecutiveFailures, heartbeat_s=3.0),
         )
 

@@ -1,4 +1,4 @@
-"""A connection that makes one call by itself and holds nothing more than that, so that thousands fit into a client."""
+"""A minimal connection that makes one call, so that a client process can hold thousands of them."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ from typing import Any
 import msgpack
 
 from rpcfw.wire.frames import END, HEADER, HEADER_BYTES, HELLO, REPLY, REQUEST, frame
-from rpcfw.wire.handshake import Hello, Settings
+from rpcfw.wire.handshake import ConnectionLimits, Hello
 
 
 class FirstCall(asyncio.Protocol):
-    """Greets, finds the method in the server's greeting, calls it once; `answered` is done with the reply's body."""
+    """Does the handshake, finds the method in the server's greeting, and calls it once.
+
+    `answered` gets the body of the reply.
+    """
 
     def __init__(self, service: str, method: str, **arguments: Any) -> None:
         self._service, self._method, self._arguments = service, method, arguments
@@ -21,7 +24,7 @@ class FirstCall(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport: asyncio.Transport = transport  # type: ignore[assignment]  # a stream's
-        self._transport.write(Hello(Settings()).pack())
+        self._transport.write(Hello(ConnectionLimits()).pack())
 
     def data_received(self, data: bytes) -> None:
         self._received += data

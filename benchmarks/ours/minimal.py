@@ -1,4 +1,4 @@
-"""The smallest server: one service, one method. Run as a program it says where it listens, and serves."""
+"""The smallest server, with one service and one method. Run as a program, it prints its address and serves."""
 
 import rpcfw
 

@@ -1,4 +1,7 @@
-"""One-way calls, over datagrams and over TCP, in bursts; what arrived is asked for over TCP after each."""
+"""One-way calls over datagrams and over TCP, in bursts.
+
+After each burst, the number that arrived is requested over TCP.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from benchmarks.subject import Sample, Subject, Task, Workload
 
 
 class Tcp(Subject):
-    """Over the connection that all calls share."""
+    """Over the shared connection."""
 
     name = "rpcfw, one-way over TCP"
     packages = ("rpcfw", "uvloop")
@@ -28,26 +31,26 @@ class Tcp(Subject):
         tcp, udp = address.split()
         return uvloop.run(self._measure(tcp, udp, task.seconds))
 
-    def road(self, tcp: str, udp: str) -> str:
-        """The endpoint that the one-way calls go to."""
+    def endpoint_of(self, tcp: str, udp: str) -> str:
+        """The endpoint for the one-way calls."""
         return tcp
 
     async def _measure(self, tcp: str, udp: str, seconds: float) -> Sample:
-        async with rpcfw.connect(tcp) as client, rpcfw.connect(self.road(tcp, udp)) as oneway:
+        async with rpcfw.connect(tcp) as client, rpcfw.connect(self.endpoint_of(tcp, udp)) as oneway:
             asks, sends = (
                 client.stub(Journal),
-                (client if self.road(tcp, udp) == tcp else oneway).stub(Journal),
+                (client if self.endpoint_of(tcp, udp) == tcp else oneway).stub(Journal),
             )
             await _bursts(asks, sends, WARM_UP_S)
             return await _bursts(asks, sends, seconds)
 
 
 class Udp(Tcp):
-    """A datagram for each call."""
+    """With a datagram for each call."""
 
     name = "rpcfw, datagrams"
 
-    def road(self, tcp: str, udp: str) -> str:
+    def endpoint_of(self, tcp: str, udp: str) -> str:
         return udp
 
 

@@ -1,4 +1,4 @@
-"""rpcfw as its users run it, and the same with another message kind, transport or loop."""
+"""rpcfw in its usual configuration, and variants with another kind of message, transport or event loop."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Rpcfw(Subject):
         return sample
 
     def run(self, program: Coroutine[Any, Any, Any]) -> Any:
-        """On the loop of this configuration."""
+        """Run a program on the event loop of this configuration."""
         return uvloop.run(program)
 
     def listen(self) -> list[str]:
@@ -128,10 +128,26 @@ async def _ticks() -> AsyncIterator[Tick]:
 
 
 class Variant(Rpcfw):
-    """One thing is different; the call alone is measured."""
+    """A configuration with one difference. Only the call is measured."""
 
     workloads = frozenset({Workload.GET_ORDER})
-    depths = (1, 64)
+    depths: ClassVar[tuple[int, ...]] = (1, 64)
+
+
+class PlainCore(Variant):
+    """The core in Python, which runs where rpcfw was installed without a C compiler."""
+
+    name = "rpcfw, plain core"
+    setting = "the core in Python in place of the compiled one"
+
+
+class Waiting(Variant):
+    """Handlers that wait once."""
+
+    name = "rpcfw, handlers that wait"
+    setting = "`await asyncio.sleep(0)` in the handler"
+    depths = (64,)
+    orders = contract.WaitingBook
 
 
 class Structs(Variant):
@@ -152,7 +168,7 @@ class Models(Variant):
 
 
 class Dicts(Variant):
-    """No classes."""
+    """Dicts instead of classes."""
 
     name = "rpcfw, dict"
     setting = "plain dicts in place of dataclasses"
@@ -160,7 +176,7 @@ class Dicts(Variant):
 
 
 class Bytes(Variant):
-    """No messages."""
+    """Bytes instead of messages."""
 
     name = "rpcfw, bytes"
     setting = "as many raw bytes in place of dataclasses"
@@ -168,7 +184,7 @@ class Bytes(Variant):
 
 
 class Asyncio(Variant):
-    """The loop of the standard library on both sides."""
+    """The standard library's event loop on both sides."""
 
     name = "rpcfw, asyncio"
     packages = ("rpcfw", "msgspec")
@@ -190,7 +206,7 @@ class Unix(Variant):
 
 
 class Tls(Variant):
-    """TLS, the client verifying the server."""
+    """TLS; the client verifies the server."""
 
     name = "rpcfw, TLS"
     setting = "TLS 1.3 in place of plain TCP, with a certificate made for the run"
@@ -209,7 +225,7 @@ class Tls(Variant):
 
 
 class Memory(Variant):
-    """No socket: server and client share a process and its loop, and so one core."""
+    """In memory, without a socket. Server and client share a process, its event loop, and so one core."""
 
     name = "rpcfw, in memory"
     setting = "server and client on one loop of one process, so on one core"
@@ -233,6 +249,8 @@ async def _for_ever() -> None:
 
 SUBJECTS: dict[str, Subject] = {
     "rpcfw": Rpcfw(),
+    "plain": PlainCore(),
+    "waiting": Waiting(),
     "structs": Structs(),
     "models": Models(),
     "dicts": Dicts(),

@@ -1,4 +1,4 @@
-"""A server that is offered three times what it can do, with the limit of docs/overload.md that finds itself."""
+"""A server with the adaptive limit of docs/overload.md, under three times the load that it can handle."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _TIMES = 3
 
 
 class Overload(Subject):
-    """Handlers that compute on the loop, so that only its lag tells of the load."""
+    """Handlers compute on the event loop, so only the loop's lag shows the load."""
 
     name = "rpcfw, overloaded"
     packages = ("rpcfw", "uvloop")
@@ -40,7 +40,7 @@ async def _serve(ready: Callable[[str], None]) -> None:
 
 
 async def _measure(address: str, seconds: float) -> Sample:
-    async with rpcfw.connect(address, middleware=[]) as client:  # refusals are counted, not repeated
+    async with rpcfw.connect(address, middleware=[]) as client:  # refused calls are counted, not retried
         digest, seeds = client.stub(Digest), itertools.count()
         failed = 0
 
@@ -48,7 +48,7 @@ async def _measure(address: str, seconds: float) -> Sample:
             nonlocal failed
             try:
                 await digest.compute(next(seeds))
-            except rpcfw.RpcError:  # a machine that stood still for a moment
+            except rpcfw.RpcError:  # the machine may have paused for a moment
                 failed += 1
 
         closed = await keep_in_flight(counted, _IN_FLIGHT, seconds / 2)

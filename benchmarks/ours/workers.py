@@ -1,4 +1,4 @@
-"""`rpcfw run --workers`: one and two server processes, called by two client processes, all over all cores."""
+"""`rpcfw run --workers`: one and two server processes, called by two client processes, on all cores."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class TwoWorkers(OneWorker):
 
 
 def _end_with_parent() -> None:
-    """Have the system end this process with its parent, even when that is killed; on Linux."""
+    """Have Linux end this process with its parent, even if that is killed."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
 
 

@@ -1,4 +1,4 @@
-"""The other frameworks that are measured, each in its most favourable ordinary configuration, a module each.
+"""Other frameworks, each in its fastest ordinary configuration, with one module each.
 
-`benchmarks.catalog` finds them by what they define; one whose packages are missing hinders no other.
+`benchmarks.catalog` finds them by their source. If the packages of one are missing, the others still work.
 """

@@ -1,6 +1,7 @@
-"""A connection to a peer whose client blocks, and how each task is done over such connections; `links` has asyncio's.
+"""Frameworks with a blocking client: its connections, and how each task runs over them. `links` has the same for
+asyncio.
 
-What differs from peer to peer is how it keeps calls in flight: a thread for each, unless it knows better.
+Frameworks differ in how they keep calls in flight. By default there is a thread for each.
 """
 
 from __future__ import annotations
@@ -36,38 +37,38 @@ class BlockingLink(abc.ABC):
 
     @abc.abstractmethod
     def get_order(self, number: int) -> object:
-        """The order of that number."""
+        """Get the order of this number."""
 
     @abc.abstractmethod
     def echo(self, body: bytes) -> bytes:
-        """The same body, by way of the server."""
+        """Send bytes, and receive them back."""
 
     @abc.abstractmethod
     def download(self, size: int) -> bytes:
-        """So many bytes."""
+        """Receive this number of bytes."""
 
     @abc.abstractmethod
     def upload(self, body: bytes) -> int:
-        """How many bytes the server received."""
+        """Send bytes. Returns the number that the server received."""
 
     def list_ticks(self, count: int) -> Iterable[object]:
-        """So many ticks, one after the other."""
+        """Receive this number of ticks one after the other."""
         raise NotImplementedError
 
     def send_ticks(self, count: int) -> int:
-        """Send so many ticks, one after the other; how many the server received."""
+        """Send this number of ticks one after the other. Returns the number that the server received."""
         raise NotImplementedError
 
     def list_orders(self, count: int) -> Iterable[object]:
-        """So many orders, one after the other."""
+        """Receive this number of orders one after the other."""
         raise NotImplementedError
 
     def order_fields(self, order: object) -> object:
-        """An order with its fields by name, to be looked at, where the peer's own kind has no names."""
+        """An order with its fields by name, for checking. Some frameworks have their own type without names."""
         return order
 
     def tick_fields(self, tick: object) -> object:
-        """A tick likewise."""
+        """The same for a tick."""
         return tick
 
     @abc.abstractmethod
@@ -77,24 +78,24 @@ class BlockingLink(abc.ABC):
 
 @dataclasses.dataclass(frozen=True)
 class Call:
-    """A call that is to be made again and again."""
+    """A call to be repeated."""
 
     link: BlockingLink
     method: str
     argument: object
 
     def bound(self) -> Callable[[], object]:
-        """What makes it once."""
+        """A function that makes the call once."""
         return partial(getattr(self.link, self.method), self.argument)
 
 
 class BlockingPeer(Subject):
-    """A peer whose client blocks.
+    """A framework with a blocking client.
 
     Attributes:
-        multiplexes: whether one connection takes all calls in flight; otherwise there is one for each.
-        stream_items: how many small items a stream has; of Orders a tenth. Fewer than the rest have only where each
-            item is a round trip, so that the rate does not depend on their number.
+        multiplexes: whether one connection carries all calls in flight. Otherwise each has its own.
+        stream_items: number of small items in a stream; a tenth of that for Orders. It is lower only where each item
+            needs a round trip, so that the rate does not depend on it.
     """
 
     workloads: ClassVar[frozenset[Workload]] = UNARY
@@ -103,14 +104,14 @@ class BlockingPeer(Subject):
 
     @abc.abstractmethod
     def listen(self, ready: Callable[[int], None]) -> None:
-        """Serve for ever; call `ready` with the port."""
+        """Serve forever. Calls `ready` with the port."""
 
     @abc.abstractmethod
     def connect(self, port: int) -> BlockingLink:
-        """A new client, with a connection of its own."""
+        """Make a new client with its own connection."""
 
     def keep_in_flight(self, calls: list[Call], seconds: float) -> Sample:
-        """Keep each of these calls in progress at all times."""
+        """Keep each of these calls in progress all the time."""
         return drive.keep_threads_busy([call.bound() for call in calls], seconds)
 
     def serve(self, ready: Callable[[str], None]) -> None:
@@ -143,7 +144,7 @@ class BlockingPeer(Subject):
                     return self.keep_in_flight([Call(link, method, argument) for link in links], task.seconds)
 
     def _stream(self, link: BlockingLink, task: Task) -> Sample:
-        """A workload of streams, after a short one whose every item is looked at."""
+        """Measure streams, after a short one whose items are all checked."""
         match task.workload:
             case Workload.SERVER_STREAM:
                 for number, tick in enumerate(_exactly(link.list_ticks(KEPT + 10), KEPT + 10)):
@@ -159,7 +160,7 @@ class BlockingPeer(Subject):
 
 def _idle(connect: Callable[[], BlockingLink], pid: int, connections: int) -> Sample:
     first = connect()
-    for _ in range(200):  # what the server allocates once is no part of a connection
+    for _ in range(200):  # one-time allocations of the server do not belong to a connection
         first.get_order(ORDER_NUMBER)
     before, started = resident_bytes(pid), time.perf_counter()
     for _ in range(connections):
@@ -168,7 +169,7 @@ def _idle(connect: Callable[[], BlockingLink], pid: int, connections: int) -> Sa
 
 
 def _call(link: BlockingLink, workload: Workload) -> tuple[str, object]:
-    """The method that a workload calls and its argument, after the reply was looked at once."""
+    """The method and argument for a workload. The reply is checked once."""
     small, large = bytes(range(SMALL_BYTES)), os.urandom(LARGE_BYTES)
     match workload:
         case Workload.GET_ORDER:
@@ -205,7 +206,7 @@ def _count(open_stream: Callable[[int], Iterable[object]], count: int) -> int:
 
 
 def _repeat(stream: Callable[[int], int], expected: int, seconds: float) -> Sample:
-    """Whole streams of so many items, one after the other; `stream` returns how many came over."""
+    """Run complete streams one after the other. `stream` returns the number of items that arrived."""
     count, used, started = 0, time.process_time(), time.perf_counter()
     while time.perf_counter() - started < seconds:
         came = stream(expected)

@@ -1,4 +1,4 @@
-"""What peers send: the same values for each, as plain fields from which a peer builds objects of its own kind."""
+"""The data that all frameworks send: plain fields, from which each builds its own objects."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 from benchmarks.subject import LARGE_BYTES
 
 KEPT = 1000
-"""Orders, and ticks, that a server has in memory; a stream goes round them."""
+"""Number of orders and ticks that a server keeps in memory. Streams repeat them."""
 ORDER_NUMBER = 7
 """The order that calls ask for."""
 BLOB = bytes(LARGE_BYTES)
-"""What a download is cut from."""
+"""Downloads are parts of this."""
 
 
 def order_fields(number: int) -> dict[str, Any]:
@@ -26,7 +26,7 @@ def tick_fields(number: int) -> dict[str, Any]:
 
 
 def check_order(order: object, kind: type, number: int) -> None:
-    """Raise RuntimeError unless this is that order, an object of that kind with every field as it was sent."""
+    """Raise RuntimeError unless an object is of this type and has every field of this order."""
     if not isinstance(order, kind):
         raise RuntimeError(f"an order came as {type(order)}, not {kind}")
     wanted = order_fields(number)
@@ -39,7 +39,7 @@ def check_order(order: object, kind: type, number: int) -> None:
 
 
 def check_tick(tick: object, number: int) -> None:
-    """Raise RuntimeError unless every field is as it was sent."""
+    """Raise RuntimeError unless every field has the value that was sent."""
     wanted = tick_fields(number)
     found = {name: _field(tick, name) for name in wanted}
     if found != wanted:

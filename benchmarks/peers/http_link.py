@@ -1,4 +1,7 @@
-"""An HTTP client, aiohttp's, of peers that are web servers; bodies are JSON, streams a line of JSON per item."""
+"""The HTTP client for frameworks that are web servers, with aiohttp.
+
+Bodies are JSON, and streams have a line of JSON per item.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,13 @@ from benchmarks.peers.contents import KEPT, tick_fields
 from benchmarks.peers.links import HOST, Link
 
 IDLE_S = 3600
-"""Seconds after which an idle connection is closed; longer than any benchmark."""
+"""Seconds until an idle connection is closed; longer than any benchmark."""
 JOINED_BYTES = 1 << 14
-"""Lines that are at hand are sent together, up to this size."""
+"""Available lines are sent together up to this size."""
 
 
 class HttpLink(Link):
-    """A session. A connection takes one call at a time, so it opens as many as calls are in flight."""
+    """A session. A connection carries one call at a time, so the session opens one for each call in flight."""
 
     def __init__(
         self,
@@ -29,7 +32,7 @@ class HttpLink(Link):
     ) -> None:
         self.order_type = order_type
         self._decode_order, self._decode_tick = decode_order, decode_tick
-        self._root = f"http://{HOST}:{port}"  # URLs stay text: those that were parsed lately are remembered
+        self._root = f"http://{HOST}:{port}"  # as text, because aiohttp caches recently parsed URLs
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S),
             cookie_jar=aiohttp.DummyCookieJar(),

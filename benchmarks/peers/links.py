@@ -1,4 +1,4 @@
-"""A connection to a peer whose client is asyncio's, and how each task is done over such connections."""
+"""Frameworks with an asyncio client: its connections, and how each task runs over them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from benchmarks.subject import (
 HOST = "127.0.0.1"
 BACKLOG = 1024
 MANY = 16
-"""Connections of MANY_CLIENTS."""
+"""Number of connections for MANY_CLIENTS."""
 
 UNARY = frozenset(
     {
@@ -45,40 +45,40 @@ STREAMS = frozenset({Workload.SERVER_STREAM, Workload.CLIENT_STREAM, Workload.OR
 
 
 class Link(abc.ABC):
-    """One client's connection, or its pool of them where a connection takes one call at a time.
+    """A client's connection, or its pool if a connection carries one call at a time.
 
     Attributes:
-        order_type: what `get_order` and `list_orders` give.
+        order_type: the class of the orders that it returns.
     """
 
     order_type: type
 
     @abc.abstractmethod
     async def get_order(self, number: int) -> object:
-        """The order of that number."""
+        """Get the order of this number."""
 
     @abc.abstractmethod
     async def echo(self, body: bytes) -> bytes:
-        """The same body, by way of the server."""
+        """Send bytes, and receive them back."""
 
     @abc.abstractmethod
     async def download(self, size: int) -> bytes:
-        """So many bytes."""
+        """Receive this number of bytes."""
 
     @abc.abstractmethod
     async def upload(self, body: bytes) -> int:
-        """How many bytes the server received."""
+        """Send bytes. Returns the number that the server received."""
 
     def list_ticks(self, count: int) -> AsyncIterable[object]:
-        """So many ticks, one after the other."""
+        """Receive this number of ticks one after the other."""
         raise NotImplementedError
 
     async def send_ticks(self, count: int) -> int:
-        """Send so many ticks, one after the other; how many the server received."""
+        """Send this number of ticks one after the other. Returns the number that the server received."""
         raise NotImplementedError
 
     def list_orders(self, count: int) -> AsyncIterable[object]:
-        """So many orders, one after the other."""
+        """Receive this number of orders one after the other."""
         raise NotImplementedError
 
     @abc.abstractmethod
@@ -87,20 +87,20 @@ class Link(abc.ABC):
 
 
 class AsyncioPeer(Subject):
-    """A peer whose server and client are asyncio's, on uvloop."""
+    """A framework with server and client for asyncio, on uvloop."""
 
     workloads: ClassVar[frozenset[Workload]] = UNARY
 
     @abc.abstractmethod
     async def start(self) -> tuple[int, int]:
-        """Start the server, which this object keeps alive; its port, and the process it runs in."""
+        """Start the server, which this object keeps alive. Returns its port and process id."""
 
     @abc.abstractmethod
     async def connect(self, port: int) -> Link:
-        """A new client, with connections of its own."""
+        """Make a new client with its own connections."""
 
     def run(self, work: Coroutine[Any, Any, Sample | None]) -> Sample | None:
-        """Run to the end in a new loop."""
+        """Run a coroutine in a new event loop."""
         return uvloop.run(work)
 
     def serve(self, ready: Callable[[str], None]) -> None:
@@ -141,7 +141,7 @@ class AsyncioPeer(Subject):
         async with contextlib.AsyncExitStack() as stack:
             first = await self.connect(port)
             stack.push_async_callback(first.close)
-            for _ in range(200):  # what the server allocates once is no part of a connection
+            for _ in range(200):  # one-time allocations of the server do not belong to a connection
                 await first.get_order(ORDER_NUMBER)
             before, started = resident_bytes(pid), time.perf_counter()
             for _ in range(connections):
@@ -153,7 +153,7 @@ class AsyncioPeer(Subject):
 
 
 async def _call(link: Link, workload: Workload) -> Callable[[], Coroutine[Any, Any, object]]:
-    """The call of a workload, made once and its reply looked at."""
+    """The call for a workload. It is made once, and the reply is checked."""
     small, large = bytes(range(SMALL_BYTES)), os.urandom(LARGE_BYTES)
     match workload:
         case Workload.GET_ORDER:
@@ -174,7 +174,7 @@ async def _call(link: Link, workload: Workload) -> Callable[[], Coroutine[Any, A
 
 
 async def _stream(link: Link, task: Task) -> Sample:
-    """A workload of streams, after a short one whose every item is looked at."""
+    """Measure streams, after a short one whose items are all checked."""
     match task.workload:
         case Workload.SERVER_STREAM:
             ticks = [tick async for tick in link.list_ticks(KEPT + 10)]

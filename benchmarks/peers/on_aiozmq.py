@@ -13,11 +13,11 @@ from benchmarks.peers.contents import BLOB, KEPT, order_fields
 from benchmarks.peers.links import HOST, AsyncioPeer, Link
 
 SOCKETS = 16_384
-"""Of a process: ZeroMQ would stop at 1,023, and each client has one."""
+"""Sockets of a process. ZeroMQ's default is 1,023, and each client needs one."""
 
 
 def methods() -> dict[str, Any]:
-    """The methods that are served: plain functions, which are called at once; a coroutine would be given a task."""
+    """The methods of the server. They are plain functions, which run directly; a coroutine would run in a task."""
     orders = [order_fields(number) for number in range(KEPT)]
 
     def get_order(number: int) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Connect for Python under pyvoy, which is Envoy with Python in it; the client is its own, over pyqwest."""
+"""Connect for Python under pyvoy, which is Envoy with an embedded Python. The client is Connect's own, over pyqwest."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from benchmarks.peers.schemas import generated
 
 SCRIPTS = sysconfig.get_path("scripts")
 IN_ENVOY = "BENCH_IN_ENVOY"
-"""In the environment of the server's process, which imports this module for `app`: where the scripts are."""
+"""An environment variable of the server's process, which imports this module for `app`: the folder with the scripts."""
 
 with generated("python", "connectrpc=protobuf=google", scripts=Path(os.environ.get(IN_ENVOY, SCRIPTS))):
     from peers import orders_connect, orders_pb2
@@ -62,7 +62,7 @@ class OrderBook(orders_connect.Orders):
 
 
 def _end_with_input() -> None:
-    """End Envoy with the benchmark, as `benchmarks.subject` ends a server of its own."""
+    """End Envoy together with the benchmark, as `benchmarks.subject` does for other servers."""
     sys.stdin.buffer.read()
     os._exit(0)
 
@@ -75,13 +75,13 @@ if IN_ENVOY in os.environ:
 
 
 class ConnectLink(Link):
-    """A client with a transport of its own, which opens as many connections as calls are in flight."""
+    """A client with its own transport, which opens a connection for each call in flight."""
 
     order_type = orders_pb2.Order
 
     def __init__(self, port: int) -> None:
         self._transport = pyqwest.HTTPTransport(
-            http_version=pyqwest.HTTPVersion.HTTP1,  # also what it takes by itself where there is no TLS
+            http_version=pyqwest.HTTPVersion.HTTP1,  # its default without TLS
             pool_max_idle_per_host=1000,
             pool_idle_timeout=None,
             enable_otel=False,
@@ -137,7 +137,7 @@ class Connectrpc(AsyncioPeer):
         self._server = pyvoy.PyvoyServer(
             f"{__name__}:app",
             address=HOST,
-            # without it the Python in Envoy looks for its library in the environment, which has none
+            # Without it, the Python in Envoy looks for its standard library in the venv, which has none.
             env={IN_ENVOY: SCRIPTS, "PYTHONHOME": f"{sys.base_prefix}{os.pathsep}{sys.base_exec_prefix}"},
             additional_envoy_args=["--concurrency", "1"],
         )

@@ -44,7 +44,7 @@ class Tick(pydantic.BaseModel):
 
 
 async def joined_lines(models: list[Order] | list[Tick], count: int) -> AsyncIterator[bytes]:
-    """So many of them, round and round, each as a line of JSON, joined to chunks."""
+    """A stream of this number of objects, repeated, as lines of JSON that are joined to chunks."""
     joined = bytearray()
     for number in range(count):
         joined += models[number % KEPT].model_dump_json().encode()

@@ -20,7 +20,7 @@ TICKS = [orders_pb2.Tick(**tick_fields(number)) for number in range(KEPT)]
 
 
 class OrderBook(orders_pb2_grpc.OrdersServicer):
-    """The server's side; its methods are named as gRPC wants them."""
+    """The server's methods, with the names that gRPC requires."""
 
     def __init__(self) -> None:
         self._orders = [orders_pb2.Order(**order_fields(number)) for number in range(KEPT)]
@@ -58,7 +58,7 @@ class GrpcLink(Link):
     order_type = orders_pb2.Order
 
     def __init__(self, port: int) -> None:
-        # Channels of one process share connections to the same address, unless told not to.
+        # By default, channels of one process share connections to the same address.
         options = [*OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
         self._channel = grpc.aio.insecure_channel(f"{HOST}:{port}", options=options)
         self._stub = orders_pb2_grpc.OrdersStub(self._channel)

@@ -19,14 +19,14 @@ with generated("python", "grpclib_python"):
     from peers import orders_grpc, orders_pb2
 
 CONFIGURATION = grpclib.config.Configuration(
-    http2_connection_window_size=1 << 24,  # bytes; four large bodies fill the 4 MiB that it has otherwise
+    http2_connection_window_size=1 << 24,  # in bytes; four large bodies fill the default of 4 MiB
     http2_stream_window_size=1 << 24,
 )
 TICKS = [orders_pb2.Tick(**tick_fields(number)) for number in range(KEPT)]
 
 
 class OrderBook(orders_grpc.OrdersBase):
-    """The server's side; its methods are named as gRPC wants them."""
+    """The server's methods, with the names that gRPC requires."""
 
     def __init__(self) -> None:
         self._orders = [orders_pb2.Order(**order_fields(number)) for number in range(KEPT)]

@@ -1,4 +1,7 @@
-"""nats-py: requests and replies by way of a broker, a private nats-server; bytes alone, and so an order as msgpack."""
+"""nats-py: requests and replies through a broker, a private nats-server.
+
+It sends bytes only, so an order is msgpack.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,10 @@ _LISTENING = re.compile(r"Listening for client connections on \S+:(\d+)")
 
 @contextlib.contextmanager
 def broker() -> Iterator[tuple[int, int]]:
-    """A nats-server; its port and process. It ends with the thread that started it, however that ends.
+    """Start a nats-server. Returns its port and process. It ends with the thread that started it, even if that is
+    killed.
 
-    Raises RuntimeError when it is not installed or does not start.
+    Raises RuntimeError if it is not installed or does not start.
     """
     path = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"))
     program = shutil.which("nats-server", path=path)
@@ -56,7 +60,7 @@ def broker() -> Iterator[tuple[int, int]]:
 
 
 def _start(command: list[str]) -> subprocess.Popen[str]:
-    """Start a process that may use any core, whereas this one, from which it would inherit, may be kept on one."""
+    """Start a process that may use any core. It would inherit the core to which this process may be bound."""
     own = os.sched_getaffinity(0)
     os.sched_setaffinity(0, range(os.cpu_count() or 1))
     try:
@@ -66,7 +70,7 @@ def _start(command: list[str]) -> subprocess.Popen[str]:
 
 
 def _port(process: subprocess.Popen[str]) -> int:
-    """The port that it says it listens on."""
+    """The port on which it reports to listen."""
     assert process.stderr is not None
     lines = []
     for line in process.stderr:
@@ -102,7 +106,10 @@ class NatsLink(Link):
 
 
 class Nats(AsyncioPeer):
-    """nats-py, with the broker beside the server. IDLE counts the broker's memory, to which clients connect."""
+    """nats-py, with a broker that the server starts.
+
+    IDLE measures the memory of the broker, to which clients connect.
+    """
 
     name = "nats-py"
     packages = ("nats-py", "msgpack", "uvloop")
@@ -124,7 +131,7 @@ class Nats(AsyncioPeer):
         self._client = await _connect(port)
         for subject, method in methods.items():
             await self._client.subscribe(subject, cb=_responder(method))
-        await self._client.flush()  # the broker knows them now
+        await self._client.flush()  # after this the broker knows the subscriptions
         return port, pid
 
     async def connect(self, port: int) -> Link:

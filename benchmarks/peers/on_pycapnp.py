@@ -16,14 +16,14 @@ from benchmarks.subject import Sample
 
 schema = capnp.load(str(Path(__file__).with_name("orders.capnp")))
 MOST_WORDS = 1 << 40
-"""How much a message may be read; otherwise 64 MiB over all calls on a connection's objects."""
+"""Limit for reading a message. The default is 64 MiB for all calls on the objects of a connection."""
 
 
 OrdersServer: Any = schema.Orders.Server
 
 
 class OrderBook(OrdersServer):
-    """The server's side; its methods are named as pycapnp wants them."""
+    """The server's methods, with the names that pycapnp requires."""
 
     def __init__(self) -> None:
         self._orders = [schema.Order.new_message(**order_fields(number)) for number in range(KEPT)]
@@ -44,7 +44,8 @@ class OrderBook(OrdersServer):
 class CapnpLink(Link):
     """A connection and the object at its other end."""
 
-    order_type = capnp.lib.capnp._DynamicStructReader  # a view of the message: fields are read when asked for
+    # a view of the message: fields are decoded when they are read
+    order_type = capnp.lib.capnp._DynamicStructReader
 
     def __init__(self, stream: Any) -> None:
         self._client = capnp.TwoPartyClient(stream, traversal_limit_in_words=MOST_WORDS)

@@ -1,4 +1,4 @@
-"""Pyro5: objects of another process, called through proxies; values as msgpack, and so an order as a dict."""
+"""Pyro5: remote objects that are called through proxies. Values are msgpack, so an order is a dict."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class OrderBook:
 
 
 class PyroLink(BlockingLink):
-    """A proxy, which makes one call at a time and belongs to a thread, that of whoever calls here last."""
+    """A proxy. It makes one call at a time, and belongs to the thread that called it last."""
 
     def __init__(self, port: int) -> None:
         self._proxy: Any = Pyro5.api.Proxy(f"PYRO:{OBJECT}@{HOST}:{port}")
@@ -78,7 +78,9 @@ class PyroLink(BlockingLink):
 
 
 class Pyro(BlockingPeer):
-    """Pyro5. Its multiplexing server took less of the processor in every workload than the one with threads."""
+    """Pyro5 with its multiplexing server, which used less processor time in every workload than the one with
+    threads.
+    """
 
     name = "Pyro5"
     packages = ("Pyro5", "msgpack")
@@ -97,7 +99,8 @@ class Pyro(BlockingPeer):
     def listen(self, ready: Callable[[int], None]) -> None:
         daemon = Pyro5.api.Daemon(host=HOST, port=0)
         Pyro5.api.expose(OrderBook)
-        daemon.register(OrderBook(), OBJECT)  # an object: of a class, every connection would be given its own
+        # an object, because for a class each connection would get its own instance
+        daemon.register(OrderBook(), OBJECT)
         ready(int(daemon.locationStr.rpartition(":")[2]))
         daemon.requestLoop()
 

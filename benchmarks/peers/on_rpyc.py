@@ -1,5 +1,5 @@
-"""RPyC: objects of another process as if they were here. What is immutable is copied, and so an order is a tuple:
-of anything else the caller would be given a reference, and make a call for each attribute.
+"""RPyC: remote objects that behave like local ones. Immutable values are copied, so an order is a tuple. Of any other
+object the client would get a reference, with a call for each attribute.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from benchmarks.peers.links import BACKLOG, HOST, STREAMS, UNARY
 from benchmarks.subject import Sample
 
 PULL = 1000
-"""Items that a stream's reader asks for at a time."""
+"""Number of items that the reader of a stream requests at a time."""
 
 
 def order(number: int) -> tuple[Any, ...]:
@@ -46,7 +46,7 @@ def tick(number: int) -> tuple[Any, ...]:
 
 
 class OrderBook(rpyc.Service):
-    """The service; the prefix is what RPyC exposes methods by."""
+    """The service. RPyC exposes methods with this prefix."""
 
     def __init__(self) -> None:
         self._orders = [order(number) for number in range(KEPT)]
@@ -75,7 +75,7 @@ class OrderBook(rpyc.Service):
 
 
 class RpycLink(BlockingLink):
-    """A connection. It keeps the remote methods: to look one up is a round trip."""
+    """A connection. It keeps the remote methods, as each look-up is a round trip."""
 
     def __init__(self, port: int) -> None:
         stream = SocketStream.connect(HOST, port, nodelay=True)
@@ -128,7 +128,9 @@ class RpycLink(BlockingLink):
 
 
 class Rpyc(BlockingPeer):
-    """RPyC. One thread that starts calls before it waits for results goes further than threads that share the lock."""
+    """RPyC with one thread that starts several calls before it waits for results, which is faster than threads that
+    share the lock.
+    """
 
     name = "RPyC"
     packages = ("rpyc",)
@@ -140,14 +142,15 @@ class Rpyc(BlockingPeer):
     )
 
     def __init__(self) -> None:
-        Channel.COMPRESSION_THRESHOLD = sys.maxsize  # bytes; zlib is slower than loopback
+        # in bytes; on loopback, compression is slower than sending
+        Channel.COMPRESSION_THRESHOLD = sys.maxsize
 
     def listen(self, ready: Callable[[int], None]) -> None:
         silent = logging.getLogger("rpyc")
         silent.setLevel(logging.CRITICAL)
         server = ThreadedServer(OrderBook(), hostname=HOST, port=0, backlog=BACKLOG, logger=silent)
         server.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-        server.listener.listen(BACKLOG)  # `start` does so too, but a client may come before
+        server.listener.listen(BACKLOG)  # `start` does this too, but a client may connect earlier
         ready(server.port)
         server.start()
 
@@ -167,19 +170,19 @@ class Rpyc(BlockingPeer):
 
 
 def _expect_tuple(value: object) -> None:
-    """Raise RuntimeError for a reference, which unpacks as well, by calls back."""
+    """Raise RuntimeError for a reference. It could be unpacked as well, but with a call for each item."""
     if type(value) is not tuple:
         raise RuntimeError(f"a tuple came as {type(value)}")
 
 
 def _round(begins: list[Callable[[], Any]], seconds: float) -> list[float]:
-    """Begin each of these calls, and each again when its result has come; how long each took, in microseconds."""
+    """Start each of these calls, and start it again after its result. Returns the latencies in microseconds."""
     clock = time.perf_counter
     deadline, latencies = clock() + seconds, list[float]()
     pending = deque((begin, clock(), begin()) for begin in begins)
     while pending:
         begin, started, result = pending.popleft()
-        _ = result.value  # waits, and raises what the method raised
+        _ = result.value  # waits for the result, and raises the method's error
         ended = clock()
         latencies.append((ended - started) * 1e6)
         if ended < deadline:

@@ -1,4 +1,7 @@
-"""thriftpy2 as most use it: blocking, a thread for each connection on both sides, its protocol compiled by Cython."""
+"""thriftpy2 in its usual form: blocking, with a thread for each connection on both sides.
+
+Its protocol is compiled by Cython.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ THRIFT: Any = thriftpy2.load(
 )
 ACCELERATED = TCyBinaryProtocolFactory()
 NO_TIMEOUT = 0
-"""With one, Python would poll the socket before each read and write."""
+"""With a timeout, Python would poll the socket before each read and write."""
 
 
 def order(number: int) -> Any:
@@ -52,7 +55,7 @@ class OrderBook:
 
 
 class Listener(TServerSocket):
-    """Tells its port, which the system picks."""
+    """Makes the port known that the system has chosen."""
 
     def __init__(self, ready: Callable[[int], None]) -> None:
         super().__init__(HOST, 0, client_timeout=NO_TIMEOUT, backlog=BACKLOG)
@@ -60,7 +63,8 @@ class Listener(TServerSocket):
 
     def listen(self) -> None:
         super().listen()
-        # Connections inherit it. Without, a large reply, which is written in two, waits 40 ms for an acknowledgement.
+        # Connections inherit it. Without it, a large reply, which is sent in two writes, waits 40 ms for an
+        # acknowledgement.
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._ready(self.sock.getsockname()[1])
 

@@ -1,4 +1,4 @@
-"""thriftpy2's asyncio half: the schema and bytes of `on_thriftpy2`, by a protocol that is in Python alone."""
+"""The asyncio part of thriftpy2. It uses the schema of `on_thriftpy2`, with a protocol in pure Python."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class OrderBook:
 
 
 class ThriftLink(Link):
-    """As many clients as there are calls in flight: each makes one at a time."""
+    """A pool with a client for each call in flight, as each makes one call at a time."""
 
     order_type = THRIFT.Order
 
@@ -84,7 +84,8 @@ class ThriftPy2Aio(AsyncioPeer):
         processor = TAsyncProcessor(THRIFT.Orders, OrderBook())
         server: Any = TAsyncServer(processor, listener, loop=asyncio.get_running_loop())
         listener.listen()
-        self._server = await listener.accept(server.handle)  # as its `init_server` does before a loop runs
+        # as `init_server` does, but that needs a loop that is not running yet
+        self._server = await listener.accept(server.handle)
         return listener.raw_sock.getsockname()[1], os.getpid()
 
     async def connect(self, port: int) -> Link:

@@ -18,9 +18,9 @@ from benchmarks.peers.links import HOST, UNARY
 from benchmarks.subject import STREAM_ITEMS, Sample, Workload
 
 SOCKETS = 16_384
-"""Of a process: ZeroMQ would stop at 1,023, and each client has one."""
+"""Sockets of a process. ZeroMQ's default is 1,023, and each client needs one."""
 SLOTS = 1000
-"""Items of a stream that may be on their way; 100 unless asked for more."""
+"""Number of items of a stream that may be in transit; the default is 100."""
 
 
 class OrderBook:
@@ -50,7 +50,7 @@ class OrderBook:
 
 
 class ZeroLink(BlockingLink):
-    """A client: a socket of its own, on which greenlets share a connection."""
+    """A client with its own socket. Greenlets share the connection."""
 
     def __init__(self, port: int) -> None:
         self._client: Any = zerorpc.Client(f"tcp://{HOST}:{port}", timeout=None, heartbeat=None)
@@ -78,7 +78,7 @@ class ZeroLink(BlockingLink):
 
 
 class Zerorpc(BlockingPeer):
-    """zerorpc, whose calls block a greenlet each."""
+    """zerorpc. Each call blocks a greenlet."""
 
     name = "zerorpc"
     packages = ("zerorpc", "gevent", "pyzmq", "msgpack")
@@ -88,7 +88,7 @@ class Zerorpc(BlockingPeer):
     setting = f"gevent, one connection, a greenlet for each call in flight, no heartbeats, streams with {SLOTS:,} slots"
 
     def __init__(self) -> None:
-        # It would remark on each message of credit that comes after a stream's end.
+        # It would log each flow control message that arrives after the end of a stream.
         logging.getLogger("zerorpc").setLevel(logging.CRITICAL)
         zerorpc.Context.get_instance().set(MAX_SOCKETS, SOCKETS)
 
@@ -120,7 +120,7 @@ class Zerorpc(BlockingPeer):
 
 
 def _round(calls: list[Callable[[], object]], seconds: float) -> list[float]:
-    """A greenlet for each of these calls makes it again and again; how long each took, in microseconds."""
+    """Make each of these calls again and again, in greenlets. Returns the latencies in microseconds."""
     clock = time.perf_counter
     deadline, latencies = clock() + seconds, list[float]()
 

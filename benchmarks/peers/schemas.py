@@ -1,4 +1,4 @@
-"""Code generated from orders.proto when a benchmark starts, so that none is committed and none is stale."""
+"""Compiling orders.proto when a benchmark starts, so that no generated code has to be committed."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ SCHEMA = Path(__file__).with_name("orders.proto")
 
 @contextlib.contextmanager
 def generated(*generators: str, scripts: Path | None = None) -> Iterator[None]:
-    """Inside, the modules that protoc's generators of these names write can be imported from `peers`.
+    """Within this context, the modules that these generators of protoc write can be imported from `peers`.
 
-    A generator that is no part of grpcio-tools is a script of this environment, named as protoc wants it; one with an
-    option is given as ``name=option``. `scripts` is where this environment has them, for a Python that does not know.
-    Raises RuntimeError with protoc's own words.
+    A generator that is not part of grpcio-tools is a script in this environment, with the name that protoc expects.
+    Options are given as ``name=option``. `scripts` is the folder with these scripts, if Python does not know it. Raises
+    RuntimeError with protoc's message.
     """
     scripts = scripts or Path(sysconfig.get_path("scripts"))
     with tempfile.TemporaryDirectory() as folder:
@@ -35,7 +35,7 @@ def generated(*generators: str, scripts: Path | None = None) -> Iterator[None]:
                 command.append(f"--plugin={plugin}")
             if option:
                 command.append(f"--{generator}_opt={option}")
-        # A server that embeds Python sets these for itself; a Python of its own must not inherit them.
+        # A server that embeds Python sets these variables for itself, and another Python must not inherit them.
         environment = {
             name: value
             for name, value in os.environ.items()

@@ -1,7 +1,7 @@
-"""The aliases that an annotation was written with, so that generated code says ``Ids`` where the interface does.
+"""Finding the type aliases that an annotation uses, so that generated code writes ``Ids`` where the interface does.
 
-A resolved type has forgotten them: ``Ids = list[int]`` does not know its name, and another parameter may say
-``list[int]`` and mean it. So the annotation as it was written is asked which names it mentions.
+A resolved type does not contain the alias: for ``Ids = list[int]`` it is just ``list[int]``. So the names are taken
+from the source of the annotation.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from rpcfw_codegen.import_paths import assigned_at, globals_of
 from rpcfw_codegen.names import Origin
-from rpcfw_codegen.whereabouts import assigned_at, globals_of
 
 
 class Alias(NamedTuple):
-    """A global name that stands for a type expression."""
+    """A global name for a type expression."""
 
     origin: Origin
     value: Any
 
 
 def aliases_in(function: Any, parameter: str) -> list[Alias]:
-    """The public aliases that the annotation of a parameter, or of "return", mentions by name."""
+    """The public aliases in the annotation of a parameter, or of "return"."""
     written = getattr(function, "__annotations__", {}).get(parameter)
     module = getattr(function, "__module__", "")
     names = globals_of(module)
@@ -50,7 +50,7 @@ def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias
 
 
 def _held(written: Any, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
-    """For annotations that are objects already: those globals that are one of their parts."""
+    """For annotations that are objects instead of text: the globals that occur in them."""
     parts = list(_parts(written))
     for name, value in names.items():
         if _is_alias(name, value) and any(value is part for part in parts):
@@ -70,7 +70,7 @@ def _is_alias(name: str, value: Any) -> bool:
 
 
 def _resolved(value: Any, names: Mapping[str, Any]) -> Any:
-    """The alias with its forward references resolved, as they are in the annotation that used it."""
+    """Resolve the forward references in an alias, as they are resolved in the annotation that uses it."""
     holder = type("Holder", (), {"__annotations__": {"alias": value}})
     try:
         return typing.get_type_hints(holder, dict(names), include_extras=True)["alias"]

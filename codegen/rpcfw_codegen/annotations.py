@@ -1,7 +1,7 @@
-"""Types to source: what a resolved annotation looks like when written in a generated module.
+"""Writing resolved annotations as source code.
 
-Unions are written with ``|``, the containers of `typing` as the built-in ones, aliases and NewTypes by their names.
-Nothing here lays text out over lines (see `layout`) or decides what a name is called (see `names`).
+Unions are written with ``|``, the generic types of `typing` as the built-in ones, aliases and NewTypes by name. Line
+breaks are made in `layout`, and names are chosen in `names`.
 """
 
 from __future__ import annotations
@@ -12,22 +12,23 @@ import typing
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
 
+from rpcfw.hints import is_alias
 from rpcfw_codegen.aliases import Alias
 from rpcfw_codegen.defaults import literal
 from rpcfw_codegen.errors import CodegenError
-from rpcfw_codegen.layout import Atom, Either, Node, subscript
+from rpcfw_codegen.import_paths import Homes, origin_of
+from rpcfw_codegen.layout import Either, Node, subscript
 from rpcfw_codegen.names import Names
-from rpcfw_codegen.whereabouts import Homes, origin_of
 
 
 def annotation(hint: Any, names: Names, homes: Homes, aliases: Sequence[Alias] = ()) -> Node:
-    """The source of one type.
+    """Write one type.
 
     Args:
-        hint: a resolved annotation, extras included.
-        names: notes what the source refers to.
-        homes: the modules in which the annotation may have been written.
-        aliases: those that were used in writing it, and are used again.
+        hint: a resolved annotation, with the metadata of ``Annotated``.
+        names: records the names that the source refers to.
+        homes: the modules whose globals the annotation may use.
+        aliases: the aliases in the original annotation, to be used again.
     """
     return _Writer(names, homes, aliases).node(hint)
 
@@ -40,19 +41,19 @@ class _Writer:
 
     def node(self, hint: Any) -> Node:
         if hint is None or hint is types.NoneType:
-            return Atom("None")
+            return "None"
         if hint is Ellipsis:
-            return Atom("...")
+            return "..."
         if generic := getattr(hint, "__pydantic_generic_metadata__", {}).get("origin"):
             arguments = hint.__pydantic_generic_metadata__["args"]
             return subscript(self._name(generic), map(self.node, arguments))
         if isinstance(hint, type) and not isinstance(hint, types.GenericAlias):
-            return Atom(self._name(hint))
-        if isinstance(hint, NewType) or type(hint).__name__ == "TypeAliasType":
-            return Atom(self._name(hint))
+            return self._name(hint)
+        if isinstance(hint, NewType) or (is_alias(hint) and get_origin(hint) is None):
+            return self._name(hint)
         for alias in self.aliases:
             if type(alias.value) is type(hint) and alias.value == hint:
-                return Atom(self.names.refer(*alias.origin))
+                return self.names.refer(*alias.origin)
         return self._parametrised(hint)
 
     def _parametrised(self, hint: Any) -> Node:
@@ -66,10 +67,10 @@ class _Writer:
         if origin is not None:
             head = self._name(origin)
             if origin is tuple and not arguments:
-                return subscript(head, [Atom("()")])
-            return subscript(head, map(self.node, arguments)) if arguments else Atom(head)
+                return subscript(head, ["()"])
+            return subscript(head, map(self.node, arguments)) if arguments else head
         if getattr(hint, "__module__", "") == "typing" and getattr(hint, "_name", None):
-            return Atom(self.names.refer("typing", hint._name))
+            return self.names.refer("typing", hint._name)
         if isinstance(hint, typing.TypeVar):
             raise CodegenError(
                 f"{self.homes[0]} leaves the type variable {hint.__name__} open, and generated code cannot know what "
@@ -87,18 +88,21 @@ class _Writer:
         text = literal(value, self.names, self.homes)
         if text is None:
             raise CodegenError(f"{self.homes[0]} uses Literal[{value!r}], whose value has no source form")
-        return Atom(text)
+        return text
 
     def _annotated(self, hint: Any) -> Node:
-        """``Annotated`` with what of its metadata has a source form; the rest says nothing to a caller."""
+        """Write ``Annotated``, with the metadata that can be written as source. The rest means nothing to a caller."""
         inner = self.node(hint.__origin__)
         kept = [text for item in hint.__metadata__ if (text := self._metadata(item)) is not None]
         if not kept:
             return inner
-        return subscript(self.names.refer("typing", "Annotated"), [inner, *map(Atom, kept)])
+        return subscript(self.names.refer("typing", "Annotated"), [inner, *kept])
 
     def _metadata(self, item: Any) -> str | None:
-        """A literal, or ``Meta(gt=0)``: a call that makes an equal object from what the object says of itself."""
+        """Write metadata as a literal, or as a call such as ``Meta(gt=0)`` if that makes an equal object.
+
+        None if neither works.
+        """
         if (text := literal(item, self.names, self.homes)) is not None:
             return text
         describe = getattr(item, "__rich_repr__", None)

@@ -1,7 +1,7 @@
-"""The three classes of one interface: stub, blocking stub, skeleton.
+"""Writing the three classes for an interface: stub, blocking stub and skeleton.
 
-What they inherit is the runtime's (`rpcfw.Stub` and so on), named here and never imported: the generator must work
-where the runtime does not.
+Their base classes, such as `rpcfw.Stub`, are written by name and not imported here, so that the generator works without
+the runtime.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.layout import (
     INDENT,
-    Atom,
     Labelled,
     Layout,
     Node,
@@ -39,9 +38,9 @@ _STREAM_NOTE = "Implement as `async def` with `yield`."
 
 
 class Constants:
-    """The module-level names of specs: ``_ORDERS`` for a service, ``_ORDERS_GET`` for a method.
+    """The module-level names in generated code: ``_ORDERS`` for a service, ``_ORDERS_GET`` for a method.
 
-    A default that has no source form gets one too, at its first use: ``_ORDERS_GET_PAUSE``.
+    A default that cannot be written as a literal gets a name when it is first used: ``_ORDERS_GET_PAUSE``.
     """
 
     def __init__(self, interfaces: Sequence[Interface], taken: set[str]) -> None:
@@ -69,7 +68,7 @@ class Constants:
         return self._methods[interface.qualname, method.attribute]
 
     def default(self, interface: Interface, method: MethodSpec, index: int) -> str:
-        """The name of the default of a parameter."""
+        """The name for the default of a parameter."""
         names = self._defaults.setdefault((interface.qualname, method.attribute), {})
         if index not in names:
             parameter = method.parameters[index].name.strip("_").upper()
@@ -77,11 +76,11 @@ class Constants:
         return names[index]
 
     def defaults(self, interface: Interface, method: MethodSpec) -> list[tuple[int, str]]:
-        """The parameters of a method whose default was named, and the names."""
+        """The parameters of a method whose defaults have names, with these names."""
         return sorted(self._defaults.get((interface.qualname, method.attribute), {}).items())
 
     def all(self) -> set[str]:
-        """Every name given out."""
+        """All names in use."""
         defaults = (name for names in self._defaults.values() for name in names.values())
         return {*self._services.values(), *self._methods.values(), *defaults}
 
@@ -144,10 +143,10 @@ class ServiceClasses:
     def _head(
         self, keyword: str, method: MethodSpec, result: Node, end: str, stream: str | None = None
     ) -> list[str]:
-        parameters: list[Node] = [Atom(_receiver(method))]
+        parameters: list[Node] = [_receiver(method)]
         for index, parameter in enumerate(method.parameters):
             if parameter.keyword_only and not any(p.keyword_only for p in method.parameters[:index]):
-                parameters.append(Atom("*"))
+                parameters.append("*")
             parameters.append(self._parameter(method, index, parameter, stream))
         return self.layout.signature(f"{keyword} {method.attribute}", parameters, result, INDENT, end)
 
@@ -164,7 +163,7 @@ class ServiceClasses:
             text = literal(parameter.default, self.names, self._homes(method))
         if text is not None and text_width(text) <= _LONGEST_DEFAULT:
             node = Labelled(label, written, f" = {text}")
-            # A tuple could break inside; where that would be needed it is no longer worth reading.
+            # A tuple that is too long for the line would break inside, and is easier to read under a name.
             if (
                 type(parameter.default) is not tuple
                 or 2 * INDENT + text_width(flat(node)) < self.layout.width
@@ -181,12 +180,12 @@ class ServiceClasses:
         )
 
     def _forward(self, method: MethodSpec, through: str) -> Iterator[str]:
-        arguments = tuple_of(Atom(parameter.name) for parameter in method.parameters)
+        arguments = tuple_of(parameter.name for parameter in method.parameters)
         receiver = _receiver(method)
         start = "" if flat(self._result(method, "Iterator")) == "None" else "return "
         head = f"{start}{through.replace('self', receiver)}"
         yield from self.layout.lines(
-            call(head, [Atom(self.constants.method(self.interface, method)), arguments]), 2 * INDENT
+            call(head, [self.constants.method(self.interface, method), arguments]), 2 * INDENT
         )
 
     def _type(self, method: MethodSpec, parameter: str, hint: Any) -> Node:
@@ -198,17 +197,18 @@ class ServiceClasses:
         return tuple(dict.fromkeys((self.interface.module, declared_in)))
 
     def _declared_stream(self, method: MethodSpec, parameter: Parameter) -> str:
-        """``AsyncIterable`` where the interface takes any of them, else ``AsyncIterator``."""
+        """``AsyncIterable`` if the interface says so, else ``AsyncIterator``."""
         try:
             hint = function_hints(self.interface.function(method), {}, {}).get(parameter.name)
-        except UnresolvedAnnotation:  # it names a local of the function around the interface
+        # the annotation names a local variable of the function around the interface
+        except UnresolvedAnnotation:
             return "AsyncIterator"
         wide = typing.get_origin(hint) is collections.abc.AsyncIterable
         return "AsyncIterable" if wide else "AsyncIterator"
 
 
 def _receiver(method: MethodSpec) -> str:
-    """``self``, or another name where a parameter has that one."""
+    """``self``, or another name if a parameter is called that."""
     name = "self"
     while any(parameter.name == name for parameter in method.parameters):
         name = f"_{name}"
@@ -216,7 +216,7 @@ def _receiver(method: MethodSpec) -> str:
 
 
 def _constant_case(name: str) -> str:
-    """``HTTPOrders`` to ``HTTP_ORDERS``."""
+    """Convert ``HTTPOrders`` to ``HTTP_ORDERS``."""
     name = name.strip("_")
     words = ""
     for index, character in enumerate(name):

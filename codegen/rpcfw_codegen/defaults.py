@@ -1,6 +1,6 @@
-"""Values to source: the defaults of parameters, the members of a Literal, the metadata of Annotated.
+"""Writing values as source code: defaults of parameters, members of a Literal, metadata of Annotated.
 
-Only what reads back as the same value has a source form; what has none is referred to through the spec instead.
+A value is written only if its source evaluates to the same value. Generated code takes all others from the spec.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Annotated, Any, NewType, Union, get_args, get_origin
 
 from rpcfw.hints import aliased, is_alias
 from rpcfw_codegen.errors import CodegenError
+from rpcfw_codegen.import_paths import Homes, origin_of
 from rpcfw_codegen.names import Names
-from rpcfw_codegen.whereabouts import Homes, origin_of
 
 
 def literal(value: Any, names: Names, homes: Homes) -> str | None:
-    """The value as `ruff format` writes it; None when it has no source form, or is mutable and would be shared."""
+    """Write a value in the style of `ruff format`. None if it cannot be written, or is mutable and would be shared."""
     if isinstance(value, enum.Enum):
         return _member(value, names, homes)
     kind = type(value)
@@ -39,9 +39,9 @@ def literal(value: Any, names: Names, homes: Homes) -> str | None:
 
 
 def is_of(value: Any, hint: Any) -> bool:
-    """Whether a type checker takes a value that has a source form for one of the type.
+    """Whether a type checker accepts the literal for a value where this type is declared.
 
-    A literal is no instance of a NewType to it, though at run time it is all that the type stands for.
+    It does not accept a plain literal for a NewType, although both are the same at run time.
     """
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Annotated:
@@ -71,13 +71,13 @@ _SCALARS: dict[Any, tuple[type, ...]] = {
 
 
 def quoted(value: str | bytes) -> str:
-    """A string literal in double quotes, unless single ones save escapes."""
+    """Write a string in double quotes, or in single quotes if that saves escapes."""
     text = repr(value)
     prefix = "b" if isinstance(value, bytes) else ""
     body = text[len(prefix) + 1 : -1]
     if text[len(prefix)] == '"':
         return text
-    if "\\'" in body:  # repr escapes them only when both kinds of quotes occur
+    if "\\'" in body:  # repr escapes single quotes only if the text has both kinds
         plain = body.replace("\\'", "'")
         if body.count('"') > plain.count("'"):
             return text

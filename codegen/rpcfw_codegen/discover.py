@@ -1,7 +1,7 @@
-"""Services in a module or package: what to import, which interfaces are declared there, how their methods are written.
+"""Finding interfaces: imports a module or package, and lists the services that are declared there.
 
-Reads modules and signatures; nothing here writes source. An interface counts where it is defined, not where it is
-imported. Modules that cannot be imported are passed over only if they declare no class with a decorator of its own.
+An interface belongs to the module that defines it, not to those that import it. A module that cannot be imported is
+skipped only if it cannot declare an interface. Nothing here writes source code.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from rpcfw_codegen.errors import CodegenError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Target:
-    """What to read: the dotted name of a module or package, and the folder from which it is imported."""
+class SourceModule:
+    """A module or package to read: its dotted name, and the folder from which it is imported."""
 
     module: str
     root: Path
@@ -36,7 +36,7 @@ class Target:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Interface:
-    """One declared service and the name under which its class is reached in its module."""
+    """A declared service, and the name of its class in its module."""
 
     spec: ServiceSpec
     module: str
@@ -48,7 +48,7 @@ class Interface:
 
     @property
     def is_contract(self) -> bool:
-        """Whether there is something left to implement: a Protocol, or an ABC with abstract methods."""
+        """Whether methods are left to implement: it is a Protocol, or an ABC with abstract methods."""
         return bool(getattr(self.spec.interface, "_is_protocol", False)) or inspect.isabstract(
             self.spec.interface
         )
@@ -59,10 +59,10 @@ class Interface:
         return inspect.unwrap(getattr(declared, "__func__", declared))
 
 
-def target_of(text: str, directory: Path) -> Target:
-    """A target as typed on a command line: ``shop.contract``, ``shop/contract.py``, ``shop/``.
+def source_module(text: str, directory: Path) -> SourceModule:
+    """Resolve a target from the command line: ``shop.contract``, ``shop/contract.py`` or ``shop/``.
 
-    Raises CodegenError when it is neither a dotted name nor the path of something that can be imported.
+    Raises CodegenError if it is neither a dotted name nor the path of a module or package.
     """
     path = directory / text
     if is_path(text):
@@ -75,22 +75,22 @@ def target_of(text: str, directory: Path) -> Target:
             raise CodegenError(
                 f"the folder {text!r} is no package, as it has no __init__.py; name one of its modules"
             )
-        return Target(name, root)
+        return SourceModule(name, root)
     if not all(part.isidentifier() for part in text.split(".")):
         raise CodegenError(
             f"{text!r} is neither a module's name (shop.contract) nor a path (shop/contract.py)"
         )
-    return Target(text, _root_of(text, directory.resolve()))
+    return SourceModule(text, _root_of(text, directory.resolve()))
 
 
 def _root_of(name: str, directory: Path) -> Path:
-    """The folder from which a dotted name is imported: in the project at `directory`, or where it is installed."""
+    """The folder from which a module is imported: in the project at `directory`, or where it is installed."""
     root = root_of(name, directory)
     with importing_from(root):
         spec = importlib.util.find_spec(name.partition(".")[0])
     if spec is None:
         return root
-    # A namespace package may lie in several places.
+    # A namespace package may consist of several folders.
     places = [Path(place).resolve().parent for place in spec.submodule_search_locations or ()]
     if spec.has_location and spec.origin and not places:
         return Path(spec.origin).resolve().parent
@@ -105,7 +105,7 @@ def _is_module(path: Path) -> bool:
 
 @contextlib.contextmanager
 def importing_from(root: Path) -> Iterator[None]:
-    """Modules in `root` can be imported; before any others of their names, unless it is on the path already."""
+    """Put a folder first on `sys.path`, unless it is there already."""
     importlib.invalidate_caches()
     if str(root) in sys.path:
         yield
@@ -118,17 +118,17 @@ def importing_from(root: Path) -> Iterator[None]:
             sys.path.remove(str(root))
 
 
-def modules_of(target: Target, leave_out: str = "", *, tolerant: bool = False) -> list[ModuleType]:
-    """The target's module or, for a package, all its modules in the order of their names.
+def modules_of(target: SourceModule, leave_out: str = "", *, tolerant: bool = False) -> list[ModuleType]:
+    """Import a module or, for a package, all its modules, sorted by name.
 
     Args:
         target: what to import.
-        leave_out: a package below it that is not imported.
-        tolerant: pass over the target itself too if it cannot be imported and declares nothing.
+        leave_out: a subpackage that is not imported.
+        tolerant: skip the target itself if it cannot be imported and declares no interface.
 
     Raises:
         CodegenError: a module cannot be found or imported.
-        InterfaceError: an interface is declared wrongly.
+        InterfaceError: an interface is not declared correctly.
     """
     top = target.module.split(".")[0]
     if top not in sys.modules and importlib.util.find_spec(top) is None:
@@ -147,8 +147,8 @@ def modules_of(target: Target, leave_out: str = "", *, tolerant: bool = False) -
     return [module, *below]
 
 
-def _check_place(module: ModuleType, target: Target) -> None:
-    """Raise CodegenError if another module of the same name was there first."""
+def _check_place(module: ModuleType, target: SourceModule) -> None:
+    """Raise CodegenError if another module of the same name was imported instead."""
     path = target.root.joinpath(*target.module.split("."))
     expected = next((p for p in (path / "__init__.py", path.with_suffix(".py")) if p.is_file()), None)
     actual = Path(module.__file__).resolve() if module.__file__ else None
@@ -162,7 +162,7 @@ def _check_place(module: ModuleType, target: Target) -> None:
 def _modules_below(package: ModuleType, leave_out: str) -> Iterator[ModuleType]:
     prefix = f"{package.__name__}."
     names = {info.name for info in pkgutil.iter_modules(package.__path__, prefix)}
-    if package.__file__ is None:  # a namespace package, in which there may be others
+    if package.__file__ is None:  # a namespace package may contain further ones
         names |= {
             f"{prefix}{folder.name}" for place in package.__path__ for folder in namespaces_in(Path(place))
         }
@@ -181,7 +181,7 @@ def _modules_below(package: ModuleType, leave_out: str) -> Iterator[ModuleType]:
 
 
 def namespaces_in(folder: Path) -> list[Path]:
-    """The folders in one that are namespace packages: with modules, and without an ``__init__.py``."""
+    """The namespace packages in a folder: subfolders with modules but without an ``__init__.py``."""
     return [
         inner
         for inner in sorted(folder.iterdir())
@@ -197,7 +197,7 @@ def _imported(name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except InterfaceError:
-        raise  # says class, method and fix already
+        raise  # the message names class, method and fix already
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise CodegenError(f"no module named {error.name!r}; check the name {name!r}") from None
@@ -208,7 +208,7 @@ def _imported(name: str) -> ModuleType:
 
 
 def _may_declare(name: str) -> bool:
-    """Whether a module's source has a class with a decorator, other than those that make messages."""
+    """Whether a module's source has a decorated class that is no dataclass."""
     spec = importlib.util.find_spec(name)
     if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
         return False
@@ -221,7 +221,7 @@ def _may_declare(name: str) -> bool:
 
 
 def interfaces_of(module: ModuleType) -> list[Interface]:
-    """The services declared in a module, in the order in which they stand there."""
+    """The services declared in a module, in the order of their declaration."""
     return list(_interfaces_in(vars(module), module.__name__, "", set()))
 
 
@@ -245,7 +245,7 @@ def _interfaces_in(
 
 
 def _own_spec(cls: type) -> ServiceSpec | None:
-    """The spec that was declared on this very class, not on one it inherits from."""
+    """The spec that was declared on this class itself, not on a base class."""
     try:
         spec = spec_of(cls)
     except TypeError:

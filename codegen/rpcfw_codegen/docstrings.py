@@ -1,4 +1,4 @@
-"""Docstrings carried over: quoted, escaped and indented as `ruff format` leaves them."""
+"""Copying docstrings into generated code, quoted, escaped and indented in the style of `ruff format`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import inspect
 
 
 def docstring(text: str, indent: int) -> list[str]:
-    """The lines of a docstring; none when there is no text."""
+    """The lines of a docstring; none if there is no text."""
     body, prefix = _escaped(_tidied(text))
     if not body:
         return []
@@ -23,7 +23,10 @@ def docstring(text: str, indent: int) -> list[str]:
 
 
 def _tidied(text: str) -> str:
-    """The text without the indentation of its source, also what shows once the first line is at the quotes."""
+    """Remove the indentation of the source.
+
+    This is repeated, as removing spaces from the first line may reveal more.
+    """
     while (tidy := "\n".join(line.rstrip() for line in inspect.cleandoc(text).split("\n"))) != text:
         text = tidy
     return text
@@ -34,13 +37,16 @@ def _opened(first: str) -> str:
 
 
 def _ends_open(line: str) -> bool:
-    """Whether a closing quote right after the line would be escaped by its end, or add to it."""
+    """Whether the last character would escape a closing quote that follows directly, or join with it."""
     backslashes = len(line[:-1]) - len(line[:-1].rstrip("\\"))
     return line[-1:] in ('"', "\\") and backslashes % 2 == 0
 
 
 def _escaped(text: str) -> tuple[str, str]:
-    """The text with what would end the docstring or not be read back escaped, and the prefix it needs."""
+    """Escape what would end the docstring or not be read back.
+
+    Returns the text, and the prefix that its quotes need.
+    """
     printable = all(character.isprintable() or character == "\n" for character in text)
     if printable and '"""' not in text:
         return text, "r" if "\\" in text else ""

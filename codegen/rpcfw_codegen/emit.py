@@ -1,6 +1,6 @@
-"""Interfaces to the text of one generated module: imports, specs, and for each interface its three classes.
+"""Writing one generated module: imports, specs, and three classes for each interface.
 
-Everything is written twice with the same code: a name can be settled only when all names are known (see `names`).
+The same code runs twice, because names can be chosen only after all of them are known (see `names`).
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from rpcfw_codegen.classes import Constants, ServiceClasses
 from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError
-from rpcfw_codegen.layout import INDENT, Atom, Bracket, Layout, subscript, text_width
+from rpcfw_codegen.import_paths import is_called_so
+from rpcfw_codegen.layout import INDENT, Bracket, Layout, subscript, text_width
 from rpcfw_codegen.names import Names, Place, export_order
-from rpcfw_codegen.whereabouts import is_called_so
 
 
 def module_text(interfaces: Sequence[Interface], command: str, place: Place, layout: Layout) -> str:
-    """The generated module for the interfaces of one source module."""
+    """Write the module for the interfaces of one source module."""
     home = interfaces[0].module
     check_class_names(interfaces)
     names = Names(place, lambda origin: is_called_so(home, origin))
@@ -33,13 +33,13 @@ def module_text(interfaces: Sequence[Interface], command: str, place: Place, lay
 
 
 def package_text(target: str, exports: dict[str, list[str]], command: str, layout: Layout) -> str:
-    """The ``__init__`` of the output folder, which re-exports every class.
+    """Write the ``__init__`` of the output folder, which re-exports every class.
 
     Args:
-        target: what was generated from.
-        exports: the class names by the generated module that has them.
+        target: the module or package that was read.
+        exports: the class names by generated module.
         command: the command line that makes these files.
-        layout: the width to keep to.
+        layout: the line length.
     """
     here = Names(Place("here"))
     for module, classes in exports.items():
@@ -48,7 +48,7 @@ def package_text(target: str, exports: dict[str, list[str]], command: str, layou
     here.settle(())
     everything = export_order(name for classes in exports.values() for name in classes)
     listed = Bracket(
-        "", "[", tuple(Atom(f'"{name}"') for name in everything), "]", comma_if_single=False, is_literal=True
+        "", "[", tuple(f'"{name}"' for name in everything), "]", comma_if_single=False, is_literal=True
     )
     lines = [
         *_heading(target, command),
@@ -66,7 +66,7 @@ def _heading(source: str, command: str) -> list[str]:
 
 
 def _body(interfaces: Sequence[Interface], names: Names, constants: Constants, layout: Layout) -> list[str]:
-    # The classes first: they say which defaults need a constant.
+    # Classes come first, because they decide which defaults need a constant.
     classes = [text for i in interfaces for text in ServiceClasses(i, names, constants, layout).lines()]
     return [*_specs(interfaces, names, constants, layout), *classes]
 
@@ -85,8 +85,11 @@ def _specs(
 
 
 def _assignment(name: str, holder: str, key: str, attribute: str, layout: Layout) -> list[str]:
-    """``name = holder[key].attribute``, in parentheses where not even the opening bracket fits."""
-    value = subscript(holder, [Atom(key)])
+    """Write ``name = holder[key].attribute``.
+
+    If even the opening bracket does not fit, the value goes into parentheses.
+    """
+    value = subscript(holder, [key])
     lines = layout.lines(value, before=f"{name} = ", after=attribute)
     if text_width(lines[0]) <= layout.width:
         return lines
@@ -100,7 +103,9 @@ def _constants(interfaces: Sequence[Interface]) -> Constants:
 
 
 def _reserved(interfaces: Sequence[Interface], constants: Constants) -> set[str]:
-    """Names that imports must not take: those of classes, constants, and methods, which shadow in a class's body."""
+    """Names that imports must not use: classes, constants, and methods, which would hide an import within their
+    class.
+    """
     methods: set[MethodSpec] = {
         method for interface in interfaces for method in interface.spec.methods.values()
     }
@@ -109,13 +114,13 @@ def _reserved(interfaces: Sequence[Interface], constants: Constants) -> set[str]
 
 
 def class_names(interface: Interface) -> list[str]:
-    """The classes generated for an interface."""
+    """The names of the classes that are generated for an interface."""
     endings = ("Stub", "BlockingStub", "Skeleton") if interface.is_contract else ("Stub", "BlockingStub")
     return [f"{interface.name}{ending}" for ending in endings]
 
 
 def check_class_names(interfaces: Sequence[Interface]) -> None:
-    """Raise CodegenError if two interfaces of a module would give one class name."""
+    """Raise CodegenError if two interfaces of a module would lead to the same class name."""
     owners: dict[str, Interface] = {}
     for interface in interfaces:
         for name in class_names(interface):

@@ -1,7 +1,10 @@
-"""What the generator says when it cannot go on: one exception, whose message names the value and how to fix it."""
+"""The error of the code generator."""
 
 from __future__ import annotations
 
 
 class CodegenError(Exception):
-    """Nothing was written: a target that cannot be read, a name that cannot be imported, a file that is not ours."""
+    """Nothing was generated, for example because a module cannot be imported or a file belongs to the user.
+
+    The message says how to fix it.
+    """

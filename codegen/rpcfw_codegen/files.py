@@ -1,4 +1,4 @@
-"""Generated files on disk: written, or compared with what is there. A file that the generator did not make stays."""
+"""Writing generated files, or comparing them with those on disk. Files that were not generated are never touched."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _HEAD_CHARACTERS = 2_000
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StaleFile:
-    """A file that is not as generating now would leave it.
+    """A file that differs from what would be generated now.
 
     Attributes:
-        reason: "stale" when its text differs, "missing", or "left over" when its source has no interface any more.
-        diff: unified, from what is there to what should be.
-        command: the command line that fixes it, to be run in the project's root.
+        reason: "stale" if its text differs, "missing", or "left over" if its source module has no interface any more.
+        diff: a unified diff from the file to what it should be.
+        command: the command line that updates it, to be run in the project's root.
     """
 
     path: Path
@@ -33,10 +33,11 @@ class StaleFile:
 
 
 def write(files: Sequence[GeneratedFile]) -> list[Path]:
-    """Bring the output folder up to date: write what differs, remove what is left over. The paths that changed.
+    """Update the output folder: write files that differ, and delete those that are left over. Returns the changed
+    paths.
 
     Raises:
-        CodegenError: a file there was not made by the generator, or from another target. Nothing has been written then.
+        CodegenError: a file there was not generated, or was generated from another target. Nothing is written then.
     """
     changes = stale(files)
     texts = {file.path: file.text for file in files}
@@ -50,10 +51,10 @@ def write(files: Sequence[GeneratedFile]) -> list[Path]:
 
 
 def stale(files: Sequence[GeneratedFile]) -> list[StaleFile]:
-    """What `write` would change, in the order of the paths; empty when everything is up to date.
+    """List what `write` would change, sorted by path.
 
     Raises:
-        CodegenError: a file there was not made by the generator, or from another target.
+        CodegenError: a file there was not generated, or was generated from another target.
     """
     found: list[StaleFile] = []
     for file in files:
@@ -96,7 +97,7 @@ def _check_ours(file: GeneratedFile, present: str) -> None:
 
 
 def _is_related(one: str | None, other: str | None) -> bool:
-    """Whether two targets are spellings of one, or one is a part of the other: ``src/shop`` and ``shop.contract``."""
+    """Whether two targets are the same, or one contains the other, as ``src/shop`` contains ``shop.contract``."""
     if one is None or other is None:
         return False
     short, long = sorted(

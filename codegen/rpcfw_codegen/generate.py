@@ -1,6 +1,6 @@
-"""`rpcfw gen`: from a target and an output folder to the files that belong there.
+"""`rpcfw gen`: from a target and an output folder to the text of all generated files.
 
-Wires discovery to emission and decides where the output stands; reads the disk, writes nothing (see `files`).
+It connects finding interfaces to writing code. The files are written to disk in `files`.
 """
 
 from __future__ import annotations
@@ -9,12 +9,19 @@ import dataclasses
 from pathlib import Path
 from typing import Final
 
-from rpcfw_codegen.discover import Interface, Target, importing_from, interfaces_of, modules_of, target_of
+from rpcfw_codegen.discover import (
+    Interface,
+    SourceModule,
+    importing_from,
+    interfaces_of,
+    modules_of,
+    source_module,
+)
 from rpcfw_codegen.emit import class_names, module_text, package_text
 from rpcfw_codegen.errors import CodegenError
+from rpcfw_codegen.import_stubs import stub_imports
 from rpcfw_codegen.layout import Layout
 from rpcfw_codegen.names import Place
-from rpcfw_codegen.standin import standing_in
 
 DEFAULT_WIDTH: Final = 110
 _PROJECT_MARKS = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
@@ -22,12 +29,12 @@ _PROJECT_MARKS = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GeneratedFile:
-    """A file as it should be.
+    """A generated file.
 
     Attributes:
         path: where it belongs.
-        text: its whole content.
-        command: the command line that makes it, which its head names too.
+        text: its content.
+        command: the command line that makes it, which its docstring shows.
     """
 
     path: Path
@@ -38,29 +45,29 @@ class GeneratedFile:
 def generate(
     target: str, output: Path, *, width: int = DEFAULT_WIDTH, directory: Path | None = None
 ) -> list[GeneratedFile]:
-    """Client stubs and server skeletons for every interface that a module, or any module of a package, declares.
+    """Generate client stubs and server skeletons for all interfaces that a module or package declares.
 
-    Each source module gives one file of its name in `output`, and the folder's ``__init__`` re-exports all classes.
+    Each source module leads to one file of the same name in `output`. The folder's ``__init__`` re-exports all classes.
 
     Args:
         target: ``shop``, ``shop.contract`` or ``shop/contract.py``.
         output: a folder for generated files only.
-        width: columns to which lines are broken, as `ruff format --line-length` breaks them.
-        directory: where names and relative paths are looked for; the current folder unless given.
+        width: the line length, as for `ruff format --line-length`.
+        directory: the folder to which names and relative paths refer; by default the current one.
 
     Raises:
-        CodegenError: the target cannot be read or the output cannot be there; the message says how to fix it.
-        InterfaceError: an interface is declared wrongly.
+        CodegenError: the target cannot be read, or the output folder cannot be used. The message says how to fix it.
+        InterfaceError: an interface is not declared correctly.
     """
     directory = (directory or Path.cwd()).resolve()
     output = directory / output
-    read = target_of(target, directory)
+    read = source_module(target, directory)
     package = _package_of(read, output)
     project = _project_of(output)
     command = _command(read, output, project or read.root, width)
     place = Place(package, (project, project / "src") if project else (read.root,))
     layout = Layout(width)
-    with importing_from(read.root), standing_in(package):
+    with importing_from(read.root), stub_imports(package):
         found = {module.__name__: interfaces_of(module) for module in modules_of(read, leave_out=package)}
         sources = {module: interfaces for module, interfaces in found.items() if interfaces}
         if not sources:
@@ -80,8 +87,8 @@ def generate(
     return [GeneratedFile(output / "__init__.py", init, command), *files]
 
 
-def _package_of(target: Target, output: Path) -> str:
-    """The dotted name under which the output is imported; "" where it lies outside the target's root."""
+def _package_of(target: SourceModule, output: Path) -> str:
+    """The dotted name under which the output is imported; empty if it is outside the target's root."""
     output = output.resolve()
     inside = output.is_relative_to(target.root)
     parts = output.relative_to(target.root).parts if inside else (output.name,)
@@ -100,28 +107,31 @@ def _package_of(target: Target, output: Path) -> str:
 
 
 def _project_of(output: Path) -> Path | None:
-    """The nearest folder around the output that looks like the root of a project."""
+    """The nearest parent of the output folder that looks like the root of a project."""
     return next(
         (p for p in output.resolve().parents if any((p / mark).exists() for mark in _PROJECT_MARKS)), None
     )
 
 
-def _command(target: Target, output: Path, base: Path, width: int) -> str:
-    """The command line that makes the files, to be run in `base`; the same wherever it was given."""
+def _command(target: SourceModule, output: Path, base: Path, width: int) -> str:
+    """The command line that makes the files, to be run in `base`.
+
+    It does not depend on the folder in which it was run now.
+    """
     output = output.resolve()
     path = output.relative_to(base).as_posix() if output.is_relative_to(base) else output.name
     option = "" if width == DEFAULT_WIDTH else f" --width {width}"
     source = target.module
     is_installed = "site-packages" in target.root.parts
     if target.root != base and target.root.is_relative_to(base) and not is_installed:
-        # No name is found from the base: say src/shop/contract.py.
+        # From `base`, the module is not importable by name, so name its path, such as src/shop/contract.py.
         file = target.root.joinpath(*target.module.split("."))
         source = (file if file.is_dir() else file.with_suffix(".py")).relative_to(base).as_posix()
     return f"rpcfw gen {source} -o {path}{option}"
 
 
 def _stems(target: str, modules: list[str]) -> dict[str, str]:
-    """The names of generated modules: ``shop.orders.contract`` of the package ``shop`` gives ``orders_contract``."""
+    """Names for the generated modules: ``shop.orders.contract`` in the package ``shop`` becomes ``orders_contract``."""
     stems: dict[str, str] = {}
     for module in modules:
         stem = (

@@ -1,7 +1,11 @@
 """Source text that fits a width: brackets, unions and signatures, broken over lines as `ruff format` breaks them.
 
-Knows nothing of types or services. The rules are Black's: flat if it fits, else the content on one indented line,
-else one item per line with a trailing comma; literals skip the middle step. tests/codegen compares with the real ruff.
+Why no formatter does this: generated files are committed, and `rpcfw gen --check` compares their text. If a formatter
+made the line breaks, its version on each machine would decide whether a file is stale. If the breaks were not those of
+a formatter, a user who formats the whole project would change the files, and the check would fail from then on.
+
+The rules are Black's: one line if it fits, else the content on one indented line, else one item per line with a
+trailing comma. Tuples skip the middle step. The tests compare with the real ruff.
 """
 
 from __future__ import annotations
@@ -15,19 +19,12 @@ INDENT: Final = 4
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Atom:
-    """Text that never breaks: a name, a literal."""
-
-    text: str
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
 class Bracket:
-    """A head and items in brackets: ``dict[str, int]``, ``call(a, b)``, ``(a, b)``.
+    """An optional prefix, and items in brackets: ``dict[str, int]``, ``call(a, b)``, ``(a, b)``.
 
     Attributes:
-        comma_if_single: a comma follows an only item: in a tuple always, in a subscript never.
-        is_literal: broken, it has one item per line, though all would fit on one.
+        comma_if_single: write a comma after a single item, as a tuple needs it.
+        is_literal: when broken, always write one item per line.
     """
 
     head: str
@@ -47,14 +44,15 @@ class Either:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Labelled:
-    """A node with text before and after that stays on its lines: ``name: <node> = default``."""
+    """A node with text before and after it: ``name: <node> = default``."""
 
     before: str
     node: Node
     after: str = ""
 
 
-Node = Atom | Bracket | Either | Labelled
+Node = str | Bracket | Either | Labelled
+"""A plain text is never broken."""
 
 
 def subscript(head: str, items: Iterable[Node]) -> Bracket:
@@ -73,7 +71,7 @@ def tuple_of(items: Iterable[Node]) -> Bracket:
 
 
 def text_width(text: str) -> int:
-    """Columns on a screen: a wide character takes two, a combining one none."""
+    """The number of columns on a screen. Wide characters take two, combining ones none."""
     if text.isascii():
         return len(text)
     return sum(
@@ -83,10 +81,10 @@ def text_width(text: str) -> int:
 
 
 def flat(node: Node) -> str:
-    """The node on one line."""
+    """Write a node on one line."""
     match node:
-        case Atom(text):
-            return text
+        case str():
+            return node
         case Labelled(before, inner, after):
             return f"{before}{flat(inner)}{after}"
         case Either(operands):
@@ -103,19 +101,19 @@ class Layout:
     width: int
 
     def lines(self, node: Node, indent: int = 0, before: str = "", after: str = "") -> list[str]:
-        """The node over as few lines as the rules allow.
+        """Write a node on as few lines as the rules allow.
 
         Args:
             node: what to write.
-            indent: columns of the line on which it begins.
-            before: text between the indent and the node.
-            after: text that follows on the last line.
+            indent: indentation of the first line.
+            before: text between the indentation and the node.
+            after: text at the end of the last line.
         """
         line = f"{' ' * indent}{before}{flat(node)}{after}"
         if text_width(line) <= self.width:
             return [line]
         match node:
-            case Atom() | Bracket(items=()):
+            case str() | Bracket(items=()):
                 return [line]
             case Labelled():
                 return self.lines(node.node, indent, before + node.before, node.after + after)
@@ -146,7 +144,15 @@ class Layout:
     def signature(
         self, opening: str, parameters: Sequence[Node], result: Node, indent: int, after: str
     ) -> list[str]:
-        """A function's head: `opening` is ``async def name``, `after` what follows the result, ``:`` at the least."""
+        """Write the head of a function.
+
+        Args:
+            opening: such as ``async def name``.
+            parameters: the parameters.
+            result: the return type.
+            indent: indentation of the function.
+            after: text after the result, at least a colon.
+        """
         margin = " " * indent
         listed = ", ".join(map(flat, parameters))
         line = f"{margin}{opening}({listed}) -> {flat(result)}{after}"
@@ -161,6 +167,6 @@ class Layout:
             ]
         if text_width(f"{margin}) -> {flat(result)}{after}") > self.width:
             fits_alone = indent + INDENT + text_width(flat(result)) <= self.width
-            if isinstance(result, Either) or (isinstance(result, Atom) and fits_alone):
+            if isinstance(result, Either) or (isinstance(result, str) and fits_alone):
                 result = call("", [result])
         return [f"{margin}{opening}(", *body, *self.lines(result, indent, ") -> ", after)]

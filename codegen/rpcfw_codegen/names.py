@@ -1,8 +1,8 @@
-"""Which names a generated module imports, what it calls them, and the block of imports that does so.
+"""The names in a generated module, and its import block.
 
-A module is emitted twice: the first pass notes every name it needs, `settle` gives each one that clashes with nothing,
-the second pass writes those. Imports are relative inside the source's own top-level package, absolute elsewhere, and in
-the order of isort as ruff has it.
+A module is written twice. The first pass records the names that it needs, `settle` resolves conflicts between them, and
+the second pass uses the result. Imports are relative within the source's top-level package and absolute elsewhere, in
+the order of ruff's isort rules.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from rpcfw_codegen.layout import Atom, Bracket, Layout
+from rpcfw_codegen.layout import Bracket, Layout
 
 
 class Origin(NamedTuple):
-    """Where a name comes from: the module, and the name there; an empty name is the module itself."""
+    """Where a name comes from: a module, and the name there. If that is empty, the module itself is meant."""
 
     module: str
     name: str
@@ -25,18 +25,18 @@ class Origin(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Place:
-    """Where a generated module stands among packages.
+    """The position of a generated module among packages.
 
     Attributes:
-        package: the dotted package that holds it, "" when the folder is not importable from the source's root.
-        roots: folders whose modules are first-party, for the order of imports.
+        package: the package that contains it; empty if that cannot be imported from the source's root.
+        roots: folders whose modules count as first-party in the order of imports.
     """
 
     package: str
     roots: tuple[Path, ...] = ()
 
     def spell(self, module: str) -> str:
-        """The module as an import statement here names it: ``..contract`` or ``shop.contract``."""
+        """Write a module as in an import statement: ``..contract`` or ``shop.contract``."""
         own, other = self.package.split("."), module.split(".")
         if not self.package or own[0] != other[0]:
             return module
@@ -46,7 +46,7 @@ class Place:
         return "." * (len(own) - shared + 1) + ".".join(other[shared:])
 
     def section(self, spelled: str) -> int:
-        """isort's sections: standard library, third party, first party, this package."""
+        """The section in isort's order: standard library, third party, first party, this package."""
         top = spelled.split(".", 1)[0]
         if not top:
             return 3
@@ -60,8 +60,9 @@ class Names:
     """The names of one generated module.
 
     Args:
-        place: where the generated module stands.
-        is_known: whether the source module calls a thing by this name; of two with one name, it gets it.
+        place: the position of the generated module.
+        is_known: whether the source module uses this name for the object. If two objects have one name, that one keeps
+            it.
     """
 
     def __init__(self, place: Place, is_known: Callable[[Origin], bool] = lambda _: False) -> None:
@@ -71,7 +72,7 @@ class Names:
         self._settled = False
 
     def refer(self, module: str, name: str = "") -> str:
-        """What the generated module calls this name: ``Order``, ``BillingOrder``, ``Outer.Inner``."""
+        """The name of an object in the generated module: ``Order``, ``BillingOrder``, ``Outer.Inner``."""
         first, dot, rest = name.partition(".")
         if module == "builtins" and self._settled and Origin(module, first) not in self._called:
             return f"{self._called[Origin('builtins', '')]}.{name}"
@@ -81,7 +82,7 @@ class Names:
         return f"{self._called[origin]}{dot}{rest}"
 
     def settle(self, reserved: Iterable[str]) -> None:
-        """Give every name noted so far one of its own, none of them in `reserved`."""
+        """Choose a unique name for everything recorded so far, avoiding `reserved`."""
         taken = set(reserved)
         wanted = sorted(self._called, key=self._precedence)
         self._called = {}
@@ -102,7 +103,7 @@ class Names:
         return 1 if origin.module == "builtins" else 2 if self._is_known(origin) else 3, origin
 
     def imports(self, layout: Layout) -> list[str]:
-        """The lines of the import block, without the one from ``__future__``."""
+        """The lines of the import block, without the ``__future__`` import."""
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]] = {}
         members: dict[str, list[str]] = {}
         for (module, name), called in self._called.items():
@@ -134,14 +135,14 @@ class Names:
         statement = f"from {spelled} import "
         lines = [f"{statement}{', '.join(names)}{alias}"]
         if len(lines[0]) > layout.width and not alias:
-            items = Bracket("", "(", tuple(map(Atom, names)), ")", comma_if_single=True, is_literal=True)
+            items = Bracket("", "(", tuple(names), ")", comma_if_single=True, is_literal=True)
             lines = layout.lines(items, before=statement)
         order = (1, len(bare) - len(spelled), _natural(bare), bare, _member_order(names[0]))
         sections.setdefault(self._place.section(spelled), []).append((order, lines))
 
 
 def export_order(names: Iterable[str]) -> list[str]:
-    """Names in the order ruff sorts both the members of an import and ``__all__``."""
+    """Sort names as ruff does within an import and in ``__all__``."""
     return sorted(names, key=_member_order)
 
 
@@ -158,7 +159,7 @@ def _member_order(name: str) -> tuple[int, tuple[tuple[int, int, str], ...], str
 
 
 def _natural(name: str) -> tuple[tuple[int, int, str], ...]:
-    """A key that sorts ``b2`` before ``b10``, and letters without regard to case."""
+    """A sort key that ignores case and puts ``b2`` before ``b10``."""
     parts: list[tuple[int, int, str]] = []
     digits = ""
     for character in f"{name.lower()}\0":

@@ -1,6 +1,6 @@
-"""`rpcfw check OLD NEW`: what changed between two versions of a program's interfaces, and what of it breaks.
+"""`rpcfw check OLD NEW`: the changes between two versions of interfaces, and which of them break compatibility.
 
-Gets the schemas of both sides, from code or from files, and lays out the verdicts; the judging is in
+This module reads the schemas of both sides and formats the report. The comparison is in
 `rpcfw.interface.compatibility`.
 """
 
@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 import rpcfw.interface
+from rpcfw.interface import Schema
 from rpcfw.interface.compatibility import compare_all
 from rpcfw.interface.schema_file import SchemaFileError, read_schemas
-from rpcfw_codegen.dump import Schema, as_json
+from rpcfw_codegen.dump import as_json
 from rpcfw_codegen.errors import CodegenError
 
 
@@ -27,12 +28,12 @@ class Finding:
 
     Attributes:
         service: the name of the service.
-        method: the method that changed, "" where it is the service or a message.
+        method: the method that changed; empty if the change is in the service or a message.
         path: what changed: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
-        kind: the sort of change: "parameter added".
+        kind: the kind of change, such as "parameter added".
         breaking: whether messages that are sent today fail between an old and a new side.
-        message: the path, what changed, why it breaks or does not, and how to fix it.
-        warning: whether something else is lost or refused between them, such as a value that only the new side knows.
+        message: the path, what changed, its effect, and how to fix it.
+        warning: whether something else is lost or refused, such as a value that only the new side knows.
     """
 
     service: str
@@ -45,13 +46,13 @@ class Finding:
 
     @property
     def level(self) -> str:
-        """In a word."""
+        """BREAKING, warning or safe."""
         return "BREAKING" if self.breaking else "warning" if self.warning else "safe"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Report:
-    """The changes from OLD to NEW, those that break first, then those with a warning."""
+class CompatibilityReport:
+    """The changes from OLD to NEW: breaking ones first, then warnings."""
 
     old: str
     new: str
@@ -71,11 +72,11 @@ class Report:
         return tuple(finding for finding in self.findings if not (finding.breaking or finding.warning))
 
     def text(self) -> str:
-        """A line per change in columns, and a last line that counts them."""
+        """One line per change, and a summary."""
         return "".join(f"{line}\n" for line in self.lines())
 
     def lines(self) -> list[str]:
-        """The lines of `text`, without their ends."""
+        """The lines of `text`, without line breaks."""
         width = max((len(finding.kind) for finding in self.findings), default=0)
         changes = [
             f"{finding.level:8}  {finding.kind:{width}}  {finding.message}" for finding in self.findings
@@ -83,7 +84,7 @@ class Report:
         return [*changes, self.summary()]
 
     def summary(self) -> str:
-        """One sentence: how many changes of which sort, between what."""
+        """A sentence with the number of changes of each level."""
         compared = f"from {self.old} to {self.new}, {_counted(self.services, 'service')}"
         if not self.findings:
             return f"no change {compared}"
@@ -103,16 +104,16 @@ class Report:
         }
 
 
-def check(old: str, new: str, *, directory: Path | None = None) -> Report:
+def check(old: str, new: str, *, directory: Path | None = None) -> CompatibilityReport:
     """Compare two versions of interfaces.
 
     Args:
-        old: a module, a package, a path of either, a folder of them, or a schema file (``*.json``).
-        new: the same for the new version; modules of one name on both sides do not mix.
-        directory: where names and relative paths are looked for; the current folder unless given.
+        old: a module or package, the path of either, a folder of them, or a schema file (``*.json``).
+        new: the same for the new version. Modules of the same name on both sides are kept apart.
+        directory: the folder to which names and relative paths refer; by default the current one.
 
     Raises:
-        CodegenError: a side cannot be read; the message says which and why.
+        CodegenError: a side cannot be read. The message says which and why.
     """
     directory = directory or Path.cwd()
     before, after = ({s["service"]: s for s in schemas_of(side, directory)} for side in (old, new))
@@ -134,11 +135,11 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Report:
                 )
             )
     findings.sort(key=lambda finding: (not finding.breaking, not finding.warning))
-    return Report(old, new, len(before | after), tuple(findings))
+    return CompatibilityReport(old, new, len(before | after), tuple(findings))
 
 
 def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
-    """The schemas of the services in a module, package, folder or schema file, by name. Raises CodegenError."""
+    """The schemas of the services in a module, package, folder or schema file, sorted by name. Raises CodegenError."""
     directory = directory or Path.cwd()
     if side.lower().endswith(".json"):
         return _from_file(side, directory)
@@ -156,12 +157,12 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
 
 
 def schema_document(side: str, directory: Path | None = None) -> str:
-    """The text of a schema file: what `check` takes in place of the code it was made from. Raises CodegenError."""
+    """The text of a schema file, which `check` accepts in place of code. Raises CodegenError."""
     return as_json(schemas_of(side, directory))
 
 
 def _import_path() -> list[str]:
-    """Where this process found what the other one needs, then where it was told to look."""
+    """The import path for the child process: where this process found its packages, then PYTHONPATH."""
     own = [
         str(Path(str(module.__file__)).parents[depth])
         for module, depth in ((rpcfw.interface, 2), (sys.modules[__name__], 1))

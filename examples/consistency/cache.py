@@ -21,10 +21,10 @@ from rpcfw.testing import Simulation
 
 PRODUCTS = 50
 ROOM = 100
-"""So many entries fit into a cache."""
+"""Entries that fit into a cache."""
 SAMPLE = 10_000
 PRODUCT_S = 3600.0
-"""So long a cache keeps a product."""
+"""How long a cache keeps a product."""
 
 
 class Database:
@@ -49,7 +49,7 @@ class Catalog:
         database: has all of them.
         null_s: how long "there is none" is kept; 0 for not at all.
         known: the ids that exist, if it is to look there first.
-        joins: whether who misses a product waits for a query for it that is under way.
+        joins: whether callers that miss the same product share one query.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Catalog:
     async def _join(self, product_id: str) -> str | None:
         query = self._queries.get(product_id)
         if query is None:
-            with rpcfw.detached():  # it is not the first caller's alone: his deadline does not end it
+            with rpcfw.detached():  # the first caller's deadline must not end the query of all
                 query = self._queries[product_id] = asyncio.create_task(self.database.find(product_id))
             query.add_done_callback(lambda _: self._queries.pop(product_id))
         return await asyncio.shield(query)
@@ -131,7 +131,7 @@ async def play(simulation: Simulation) -> None:
         print(
             f"{catalog.database.queries:3} queries {'if they wait for the one under way' if joins else 'by default'}"
         )
-        expect(catalog.database.queries == (1 if joins else 100), "who joins a query makes none")
+        expect(catalog.database.queries == (1 if joins else 100), "callers that join a query make none")
 
 
 async def count(catalog: Catalog, products: list[str]) -> list[int]:

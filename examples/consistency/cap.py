@@ -40,7 +40,7 @@ class Cart(Protocol):
 
 
 @rpcfw.service("examples.CartCopy")
-class Copy:
+class CartCopy:
     """One copy, as the others see it."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Copy:
         return self.products
 
 
-async def merged(copy: Copy, products: list[str]) -> list[str] | None:
+async def merged(copy: CartCopy, products: list[str]) -> list[str] | None:
     """What a copy has after merging, or None if it does not answer."""
     try:
         return await copy.merge(products)
@@ -65,13 +65,13 @@ async def merged(copy: Copy, products: list[str]) -> list[str] | None:
 
 
 class ConsistentCart(Cart):
-    """Asks a majority. Any two majorities have a copy in common, so nobody misses what was added before."""
+    """Asks a majority. Any two majorities share a copy, so each call sees what was added before."""
 
-    def __init__(self, copy: Copy, others: Sequence[Copy]) -> None:
+    def __init__(self, copy: CartCopy, others: Sequence[CartCopy]) -> None:
         self._copies = [copy, *others]
 
     async def add(self, product: str) -> None:
-        """Put a product in. What is refused for want of a majority is kept nowhere."""
+        """Put a product in. Without a majority it is refused, and no copy keeps it."""
         await self._merge([])
         await self._merge([product])
 
@@ -96,7 +96,7 @@ class ConsistentCart(Cart):
 class AvailableCart(Cart):
     """Answers from its own copy, which hears of the others' products by gossip."""
 
-    def __init__(self, copy: Copy, others: Sequence[Copy]) -> None:
+    def __init__(self, copy: CartCopy, others: Sequence[CartCopy]) -> None:
         self._copy = copy
         self._others = others
 
@@ -118,15 +118,15 @@ class AvailableCart(Cart):
 
 def start(
     simulation: Simulation, names: Sequence[str], port: int, gossip_s: float | None = None
-) -> dict[str, Copy]:
+) -> dict[str, CartCopy]:
     """Start a copy on each host, of the consistent form or, with an interval for its gossip, of the available one."""
-    copies = {name: Copy() for name in names}
+    copies = {name: CartCopy() for name in names}
 
     async def serve(host: Host) -> None:
         copy = copies[host.name]
         async with contextlib.AsyncExitStack() as stack:
             others = [
-                (await stack.enter_async_context(rpcfw.connect(f"tcp://{name}:{port}"))).stub(Copy)
+                (await stack.enter_async_context(rpcfw.connect(f"tcp://{name}:{port}"))).stub(CartCopy)
                 for name in names
                 if name != host.name
             ]

@@ -116,7 +116,7 @@ async def start(
     middleware: Callable[[Copy], rpcfw.Middleware] | None = None,
     **following: Following,
 ) -> dict[str, Copy]:
-    """Start a primary and replicas that hear of its writes so many seconds later. Returns the copies, to look at.
+    """Start a primary and replicas. Returns the copies, to look at.
 
     Args:
         simulation: where.

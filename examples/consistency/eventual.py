@@ -51,5 +51,5 @@ async def play(simulation: Simulation) -> None:
         await primary.write("sugar", "2")
         await asyncio.sleep(600.0)
         tell("later")
-    expect(copies["listener"].notes != copies["primary"].notes, "who only listens stays wrong")
-    expect(copies["follower"].notes == copies["primary"].notes, "who says its version ends like the primary")
+    expect(copies["listener"].notes != copies["primary"].notes, "a replica that only listens stays wrong")
+    expect(copies["follower"].notes == copies["primary"].notes, "one that sends its version catches up")

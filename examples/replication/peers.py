@@ -1,4 +1,4 @@
-"""How servers call each other: quickly back after a failure, and no longer patient than that."""
+"""Options for calls between servers: a dead peer is given up after a second, and one that is back is called at once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ OPTIONS = rpcfw.ConnectionOptions(
     keepalive_s=1.0,  # a connection to a server that was restarted is no good
     keepalive_timeout_s=0.5,
 )
-LIMITS = rpcfw.Limits(min_ping_interval_s=0.2)  # which servers have to bear
+LIMITS = rpcfw.Limits(min_ping_interval_s=0.2)  # of a server, so that it accepts these pings
 
 _MISTAKES = {
     rpcfw.Code.INVALID_ARGUMENT,
@@ -25,7 +25,7 @@ _MISTAKES = {
 
 
 def check(error: rpcfw.RpcError) -> None:
-    """Raise an error that no later attempt would be without, such as that of a server which does not know this one."""
+    """Raise an error that would come again with each attempt, such as one of a wrong login or interface."""
     if error.code in _MISTAKES:
         raise error
 

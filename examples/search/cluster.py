@@ -16,21 +16,17 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
-from examples.search.trouble import Word
+from examples.processes import PROJECT, ServerFailed
+from examples.search.trouble import Behaviour
 
-PROJECT = Path(__file__).parents[2]
 _PROGRESS = re.compile(r"indexed (\d+) of (\d+) files").match
 _SERVING = re.compile(r"serving at (\S+)").match
 _PATIENCE_S = 5.0
 _LINES_KEPT = 15
 
 
-class ServerFailed(RuntimeError):
-    """A server process ended that nobody told to. The message has its last lines."""
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
-class Setting:
+class SharedOptions:
     """What all servers of a demo have in common.
 
     Attributes:
@@ -44,7 +40,7 @@ class Setting:
     max_files: int | None
 
 
-class ServerProcess:
+class SearchProcess:
     """One `examples.search.server`, at whatever port the system gives it each time it is started.
 
     Attributes:
@@ -55,7 +51,7 @@ class ServerProcess:
         files: of how many; 0 while not yet known.
     """
 
-    def __init__(self, node: str, weight: int, setting: Setting) -> None:
+    def __init__(self, node: str, weight: int, setting: SharedOptions) -> None:
         self.node = node
         self.weight = weight
         self.address = ""
@@ -122,10 +118,10 @@ class ServerProcess:
             with contextlib.suppress(ProcessLookupError):
                 self._process.send_signal(number)
 
-    def tell(self, word: Word) -> None:
-        """Tell the server how to be, unless it has ended."""
+    def tell(self, behaviour: Behaviour) -> None:
+        """Change how the server answers, unless it has ended."""
         if self._process is not None and self._process.stdin is not None and self.running:
-            self._process.stdin.write(f"{word.value}\n".encode())
+            self._process.stdin.write(f"{behaviour.value}\n".encode())
 
     def terminate(self) -> None:
         """Have it end in good order, also if it is stopped at present."""
@@ -158,9 +154,9 @@ class ServerProcess:
 
 
 @contextlib.asynccontextmanager
-async def running(weights: Mapping[str, int], setting: Setting) -> AsyncIterator[list[ServerProcess]]:
+async def running(weights: Mapping[str, int], setting: SharedOptions) -> AsyncIterator[list[SearchProcess]]:
     """A process per name, not yet started; none is left on leaving, however that comes about."""
-    servers = [ServerProcess(node, weight, setting) for node, weight in weights.items()]
+    servers = [SearchProcess(node, weight, setting) for node, weight in weights.items()]
     try:
         yield servers
     finally:
@@ -175,7 +171,7 @@ async def running(weights: Mapping[str, int], setting: Setting) -> AsyncIterator
                 server.kill()
 
 
-async def start_all(servers: list[ServerProcess]) -> None:
+async def start_all(servers: list[SearchProcess]) -> None:
     """Start the first, which makes the index, and then the others, which read it; until all take calls."""
     first, *others = servers
     await first.start()

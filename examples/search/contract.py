@@ -1,7 +1,7 @@
-"""The interface of the search service: what a client may ask, and the messages that travel.
+"""The interface of the search service and its messages.
 
-This file is the contract: the stubs in `examples.search.stubs` are generated from it, and nothing else
-describes the service. How documents are found is the business of `examples.search.index`.
+The stubs in `examples.search.stubs` are generated from this file. How documents are found is in
+`examples.search.index`.
 """
 
 from __future__ import annotations

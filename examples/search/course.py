@@ -13,16 +13,16 @@ import signal
 from collections.abc import AsyncIterator, Callable, Sequence
 
 import rpcfw
-from examples.search.cluster import ServerProcess
+from examples.search.cluster import SearchProcess
 from examples.search.fleet import Fleet
 from examples.search.timeline import Timeline
 from examples.search.traffic import Traffic, Turn
-from examples.search.trouble import SLOW_S, Word
+from examples.search.trouble import SLOW_S, Behaviour
 from rpcfw.balancer import Balancer, LeastInFlight, Node, PowerOfTwo, RoundRobin, SmoothWeighted
 
 WITHIN_S = 60.0
 CALLS_PER_TURN = 40
-"""No balancer's turn ends before so many calls have been answered, however busy the machine."""
+"""A balancer's turn lasts at least until this number of calls has been answered."""
 _LOOK_S = 0.001
 
 
@@ -30,7 +30,7 @@ class PartFailed(RuntimeError):
     """What a part of the demo waits for did not happen."""
 
 
-class Switch:
+class SwitchableBalancer:
     """A balancer that leaves each choice to another one, which may be changed while calls are made."""
 
     def __init__(self) -> None:
@@ -65,24 +65,24 @@ PLANS = (
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Stage:
-    """All that takes part in a course."""
+class DemoContext:
+    """What the parts of the demo act on."""
 
-    servers: Sequence[ServerProcess]
+    servers: Sequence[SearchProcess]
     traffic: Traffic
     fleet: Fleet
     timeline: Timeline
-    switch: Switch
+    switch: SwitchableBalancer
 
 
 class Course:
-    """Has the callers ask, and puts the servers through it, one part after the other.
+    """Runs the parts of the demo one after the other, while the callers ask.
 
     Attributes:
         turns: what came of each plan.
     """
 
-    def __init__(self, stage: Stage, seconds: float, rng: random.Random) -> None:
+    def __init__(self, stage: DemoContext, seconds: float, rng: random.Random) -> None:
         self.turns: list[tuple[Plan, Turn]] = []
         self._servers, self._traffic = stage.servers, stage.traffic
         self._fleet, self._timeline = stage.fleet, stage.timeline
@@ -119,7 +119,7 @@ class Course:
         before = f"server {slow.node} takes {SLOW_S * 1000:.0f} ms longer: " if plan.slow else ""
         self._timeline.begin(f"Balancers: {before}{plan.name}")
         self._switch.balancer = plan.make()
-        slow.tell(Word.SLOW if plan.slow else Word.WELL)
+        slow.tell(Behaviour.SLOW if plan.slow else Behaviour.HEALTHY)
         self._traffic.turn = turn = Turn()
         begun = self._loop.time()
         async with self._patience(f"so few calls were answered under {plan.name}"):
@@ -129,11 +129,11 @@ class Course:
         turn.seconds = self._loop.time() - begun
         self._traffic.turn = None
         self.turns.append((plan, turn))
-        slow.tell(Word.WELL)
+        slow.tell(Behaviour.HEALTHY)
         shares = (f"{server.node} {_percent(turn, server.node)} %" for server in self._servers)
         self._timeline.tell(f"{turn.by_node.total():,} calls: {', '.join(shares)}")
 
-    async def _lose_heartbeats(self, server: ServerProcess) -> None:
+    async def _lose_heartbeats(self, server: SearchProcess) -> None:
         node = server.node
         self._timeline.begin(f"Heartbeats: server {node} is stopped, and says nothing any more (SIGSTOP)")
         await self._until_busy(server)
@@ -151,16 +151,16 @@ class Course:
         server.send(signal.SIGCONT)
         await self._until_back(server)
 
-    async def _open_breaker(self, server: ServerProcess) -> None:
+    async def _open_breaker(self, server: SearchProcess) -> None:
         node = server.node
-        self._timeline.begin(f"Breaker: server {node} fails all calls, as it is told to")
+        self._timeline.begin(f"Breaker: server {node} is made to fail all calls")
         kind = rpcfw.EventKind.BREAKER
         opened, closed = (self._fleet.expect(kind, node, text) for text in ("-> open", "-> closed"))
-        server.tell(Word.FAILING)
+        server.tell(Behaviour.FAILING)
         async with self._patience(f"the breaker of server {node} did not open"):
             await opened
-        self._timeline.tell(f"the calls go elsewhere; server {node} is told to be well again")
-        server.tell(Word.WELL)
+        self._timeline.tell(f"the calls go elsewhere; server {node} is made healthy again")
+        server.tell(Behaviour.HEALTHY)
         async with self._patience(f"the breaker of server {node} did not close"):
             await closed
         await self._until_back(server)
@@ -173,7 +173,7 @@ class Course:
                 await server.gone()
             await self._start_again(server, f"server {server.node} has left and ended")
 
-    async def _kill(self, server: ServerProcess) -> None:
+    async def _kill(self, server: SearchProcess) -> None:
         node = server.node
         self._timeline.begin(f"kill -9 of a server at random: {node}")
         await self._until_busy(server)
@@ -188,7 +188,7 @@ class Course:
         await asyncio.sleep(self._seconds / 2)
         await self._start_again(server, f"server {node} is gone")
 
-    async def _start_again(self, server: ServerProcess, why: str) -> None:
+    async def _start_again(self, server: SearchProcess, why: str) -> None:
         up = self._fleet.expect(rpcfw.EventKind.UP, server.node)
         async with self._patience(f"server {server.node} was not back"):
             await server.start()
@@ -197,12 +197,12 @@ class Course:
             await up
         await self._until_back(server)
 
-    async def _until_back(self, server: ServerProcess) -> None:
+    async def _until_back(self, server: SearchProcess) -> None:
         async with self._patience(f"server {server.node} answered no call"):
             await self._traffic.answer_of(server.node)
         self._timeline.tell(f"server {server.node} answers calls again, at {server.address}")
 
-    async def _until_busy(self, server: ServerProcess) -> None:
+    async def _until_busy(self, server: SearchProcess) -> None:
         async with self._patience(f"server {server.node} got no call"):
             while not self._fleet.in_flight(server.node):  # noqa: ASYNC110  no event tells of it
                 await asyncio.sleep(_LOOK_S)

@@ -25,11 +25,12 @@ from rich.console import Console
 
 import rpcfw
 from examples import piped
+from examples.processes import ServerFailed
 from examples.search import report
-from examples.search.cluster import ServerFailed, ServerProcess, Setting, running, start_all
+from examples.search.cluster import SearchProcess, SharedOptions, running, start_all
 from examples.search.contract import Search
-from examples.search.course import Course, PartFailed, Stage, Switch
-from examples.search.discovery import OWN, Found, meeting_place
+from examples.search.course import Course, DemoContext, PartFailed, SwitchableBalancer
+from examples.search.discovery import OWN, FoundRegistry, meeting_place
 from examples.search.fleet import Fleet
 from examples.search.progress import bars
 from examples.search.screen import screen
@@ -43,14 +44,14 @@ from rpcfw.middleware import Retry
 WEIGHTS = {"a": 300, "b": 100, "c": 100, "d": 100}
 """Names of the servers, and their weights in the registry."""
 HEARTBEAT_S = 1.0
-MISSES = 2
+MAX_MISSED_HEARTBEATS = 2
 OPEN_S = 2.0
 """How long a breaker refuses calls; heartbeats and breakers are quicker than usual, so that the demo is short."""
 FOUND_WITHIN_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Options:
+class DemoOptions:
     """The command line.
 
     Attributes:
@@ -66,20 +67,20 @@ class Options:
     max_files: int | None
 
 
-async def demonstrate(options: Options, console: Console) -> Found | None:
+async def demonstrate(options: DemoOptions, console: Console) -> FoundRegistry | None:
     """Run the whole demo and print its tables. The registry that it found; None when a call failed."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-demo-") as folder:
         async with meeting_place(options.registry) as found:
             report.print_part(console, "[1/4]", f"a registry to meet in: {found.url}")
             console.print(f"  {found.why}", markup=False, soft_wrap=True)
-            setting = Setting(found.url, Path(folder, "index"), options.max_files)
+            setting = SharedOptions(found.url, Path(folder, "index"), options.max_files)
             async with running(WEIGHTS, setting) as servers:
                 await start(servers, console)
                 smooth = await ask(options, found.url, servers, console)
     return found if smooth else None
 
 
-async def start(servers: list[ServerProcess], console: Console) -> None:
+async def start(servers: list[SearchProcess], console: Console) -> None:
     """Wait until every server has the standard library's index, takes calls and is registered."""
     report.print_part(
         console,
@@ -91,9 +92,9 @@ async def start(servers: list[ServerProcess], console: Console) -> None:
         await start_all(servers)
 
 
-async def ask(options: Options, url: str, servers: list[ServerProcess], console: Console) -> bool:
+async def ask(options: DemoOptions, url: str, servers: list[SearchProcess], console: Console) -> bool:
     """Ask, and have happen what does, and print what came of it. True when no call failed."""
-    attempts, switch, timeline = Attempts(), Switch(), Timeline()
+    attempts, switch, timeline = Attempts(), SwitchableBalancer(), Timeline()
     fleet = Fleet(servers, timeline)
     async with rpcfw.connect(
         url, balancer=switch, middleware=[Retry(), attempts], cluster=cluster_options(fleet)
@@ -117,7 +118,9 @@ async def ask(options: Options, url: str, servers: list[ServerProcess], console:
             soft_wrap=True,
         )
         timeline.restart()
-        course = Course(Stage(servers, traffic, fleet, timeline, switch), options.seconds, random.Random())
+        course = Course(
+            DemoContext(servers, traffic, fleet, timeline, switch), options.seconds, random.Random()
+        )
         async with screen(console, timeline, fleet, traffic):
             await course.run()
     for server in servers:
@@ -135,14 +138,14 @@ def cluster_options(fleet: Fleet) -> rpcfw.ClusterOptions:
     recovery = Recovery(open_s=OPEN_S, max_open_s=OPEN_S)
     return rpcfw.ClusterOptions(
         heartbeat_s=HEARTBEAT_S,
-        misses=MISSES,
+        max_missed_heartbeats=MAX_MISSED_HEARTBEATS,
         breaker=lambda: ConsecutiveFailures(recovery=recovery),
         outlier=None,  # breakers and ejection do much the same; here the breakers are to be seen
         on_event=fleet.heard,
     )
 
 
-async def find_all(client: rpcfw.Client, fleet: Fleet, servers: Sequence[ServerProcess]) -> None:
+async def find_all(client: rpcfw.Client, fleet: Fleet, servers: Sequence[SearchProcess]) -> None:
     """Wait until the client has found all servers. Raises PartFailed when it does not."""
     found = [fleet.expect(rpcfw.EventKind.UP, server.node) for server in servers]
     client.watch(Search)
@@ -186,14 +189,14 @@ def rpcfw_command() -> str:
     return os.path.relpath(beside) if beside.is_relative_to(Path.cwd()) else str(beside)
 
 
-def registry_to_try(found: Found) -> str:
+def registry_to_try(found: FoundRegistry) -> str:
     """Where one goes on after the demo, whose own registry and group of names have ended with it."""
     if found.url.startswith(OWN):
         return f"{OWN}127.0.0.1:7400"
     return "zeroconf://" if found.url.startswith("zeroconf://127.0.0.1?") else found.url
 
 
-async def main_task(options: Options, console: Console) -> Found | None:
+async def main_task(options: DemoOptions, console: Console) -> FoundRegistry | None:
     """The demo as a task that SIGTERM and a closed terminal end as Ctrl-C does: with its servers."""
     this = asyncio.current_task()
     assert this is not None
@@ -231,7 +234,7 @@ def main() -> int:
     if min(given.seconds, given.callers, given.files or 1) <= 0:
         parser.error("--seconds, --callers and --files must be more than 0")
     console, code = Console(highlight=False), 0
-    options = Options(given.registry, given.seconds, given.callers, given.files)
+    options = DemoOptions(given.registry, given.seconds, given.callers, given.files)
     try:
         found = asyncio.run(main_task(options, console))
         if found is not None:

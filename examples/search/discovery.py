@@ -13,7 +13,8 @@ import re
 from collections.abc import AsyncIterator
 
 import rpcfw
-from examples.search.cluster import ServerFailed, command
+from examples.processes import ServerFailed
+from examples.search.cluster import command
 
 OWN = "rpcfw://"
 """Asks for a registry of rpcfw's own that the demo starts itself."""
@@ -23,7 +24,7 @@ _URL = re.compile(rb".*(?:rpcfw|tcp)://(\S+:\d+)").match
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Found:
+class FoundRegistry:
     """A registry to meet in: its URL, and a sentence that says why this one."""
 
     url: str
@@ -31,7 +32,7 @@ class Found:
 
 
 @contextlib.asynccontextmanager
-async def meeting_place(wanted: str | None = None) -> AsyncIterator[Found]:
+async def meeting_place(wanted: str | None = None) -> AsyncIterator[FoundRegistry]:
     """The registry that is wanted, or the one that this machine can have.
 
     Args:
@@ -41,22 +42,24 @@ async def meeting_place(wanted: str | None = None) -> AsyncIterator[Found]:
         ServerFailed: the registry that is to be started does not start.
     """
     if wanted is not None and wanted != OWN:
-        yield Found(wanted, "as --registry says")
+        yield FoundRegistry(wanted, "as --registry says")
         return
     why = "as --registry says"
     if wanted is None:
         url = f"zeroconf://127.0.0.1?group=demo-{os.getpid()}"
         problem = await problem_of(url)
         if not problem:
-            yield Found(url, "multicast DNS works on this machine's loopback: nothing has to be started")
+            yield FoundRegistry(
+                url, "multicast DNS works on this machine's loopback: nothing has to be started"
+            )
             return
         why = f"multicast DNS does not work on this machine's loopback ({problem})"
     async with own_registry() as url:
-        yield Found(url, f"{why}: rpcfw's own registry, a process of the demo")
+        yield FoundRegistry(url, f"{why}: rpcfw's own registry, a process of the demo")
 
 
 async def problem_of(url: str) -> str:
-    """What is wrong with a registry: one who tells it something, and another who hears of it. Empty if all is well."""
+    """What is wrong with a registry; empty if a server that registers there is found by a client."""
     try:
         teller, hearer = rpcfw.open_registry(url), rpcfw.open_registry(url)
     except ImportError as error:

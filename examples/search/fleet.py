@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
 import rpcfw
-from examples.search.cluster import ServerProcess
+from examples.search.cluster import SearchProcess
 from examples.search.timeline import Timeline
 from examples.search.traffic import Traffic
 from rpcfw.balancer import Node
@@ -30,7 +30,7 @@ class Guarded(Node, Protocol):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Row:
+class ServerRow:
     """One server now. What its heartbeats say is None while none has come."""
 
     name: str
@@ -49,7 +49,7 @@ class Row:
 class Fleet:
     """What a client knows of the demo's servers. Give the client `heard` as its listener, then call `watch`."""
 
-    def __init__(self, servers: Sequence[ServerProcess], timeline: Timeline) -> None:
+    def __init__(self, servers: Sequence[SearchProcess], timeline: Timeline) -> None:
         self._servers = servers
         self._timeline = timeline
         self._client: rpcfw.Client | None = None
@@ -60,7 +60,7 @@ class Fleet:
         """These are the client's nodes."""
         self._client = client
 
-    def heard(self, event: rpcfw.Event) -> None:
+    def heard(self, event: rpcfw.ClusterEvent) -> None:
         """The client's listener of events."""
         for node in self._nodes():
             self._names[node.endpoint.address] = node.labels.get("node", "?")
@@ -72,7 +72,7 @@ class Fleet:
                 future.set_result(self._timeline.elapsed_s)
         self._expected = [expected for expected in self._expected if not expected[3].done()]
 
-    def _notice(self, event: rpcfw.Event, name: str) -> None:
+    def _notice(self, event: rpcfw.ClusterEvent, name: str) -> None:
         about = f"{name} at {event.endpoint}" if name else event.endpoint or "the registry"
         self._timeline.notice(f"{about}: {event.kind.value}{': ' if event.reason else ''}{event.reason}")
 
@@ -86,7 +86,7 @@ class Fleet:
         """Calls in progress at a server."""
         return sum(node.in_flight for node in self._nodes() if node.labels.get("node") == name)
 
-    def rows(self, traffic: Traffic) -> list[Row]:
+    def rows(self, traffic: Traffic) -> list[ServerRow]:
         """All servers now, in the order of their names."""
         now, recent = asyncio.get_running_loop().time(), traffic.last_second()
         nodes = {server.node: self._node_of(server) for server in self._servers}
@@ -95,13 +95,17 @@ class Fleet:
             for server in self._servers
         ]
 
-    def _row(self, server: ServerProcess, node: Guarded | None, now: float, calls: int, total: int) -> Row:
+    def _row(
+        self, server: SearchProcess, node: Guarded | None, now: float, calls: int, total: int
+    ) -> ServerRow:
         share = calls / total if total else 0.0
         if node is None:
             state = "starts" if server.running else "gone"
-            return Row(server.node, server.pid, server.address, state, "-", 0, calls, share, 0.0, None, None)
+            return ServerRow(
+                server.node, server.pid, server.address, state, "-", 0, calls, share, 0.0, None, None
+            )
         running, lag_s = node.reported.get("running"), node.reported.get("lag_s")
-        return Row(
+        return ServerRow(
             server.node,
             server.pid,
             node.endpoint.address,
@@ -121,7 +125,7 @@ class Fleet:
             return "draining" if node.in_flight else "down"
         return "ejected" if node.ejected else "up"
 
-    def _node_of(self, server: ServerProcess) -> Guarded | None:
+    def _node_of(self, server: SearchProcess) -> Guarded | None:
         """Of all addresses that a server has had lately the one that works, else the last."""
         known = [node for node in self._nodes() if node.labels.get("node") == server.node]
         known.sort(key=lambda node: node.available)

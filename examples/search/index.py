@@ -38,7 +38,7 @@ class IndexedDocument:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Line:
+class MatchingLine:
     """A line of a matching document, without the blanks around it, cut at 200 characters. Counts from 1."""
 
     number: int
@@ -58,13 +58,13 @@ class Match:
         """How often the query's terms occur in the document."""
         return sum(map(len, self.positions))
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> Iterator[MatchingLine]:
         """The lines on which an occurrence begins, from first to last."""
         starts = self.document.line_starts
         numbers = sorted({bisect_right(starts, position) for found in self.positions for position in found})
         text = self.document.text.split("\n")
         for number in numbers:
-            yield Line(number, text[number - 1].strip()[:_LONGEST_LINE])
+            yield MatchingLine(number, text[number - 1].strip()[:_LONGEST_LINE])
 
 
 class _Dump(msgspec.Struct, array_like=True):

@@ -32,7 +32,7 @@ def spellings(word: str) -> tuple[str, ...]:
 
 
 class QueryError(ValueError):
-    """The query cannot be understood; the message names the piece and the mend."""
+    """The query cannot be understood; the message names the piece and how to fix it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

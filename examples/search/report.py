@@ -14,10 +14,10 @@ from rich.table import Table
 from rich.text import Text
 
 import rpcfw
-from examples.search.cluster import ServerProcess
+from examples.search.cluster import SearchProcess
 from examples.search.contract import Search, Status
 from examples.search.course import Plan
-from examples.search.timeline import Entry, Kind
+from examples.search.timeline import EntryKind, TimelineEntry
 from examples.search.traffic import Traffic, Turn, percentile
 
 _STREAMS = {
@@ -66,7 +66,7 @@ def print_calls(console: Console, traffic: Traffic, attempts: Counter[str]) -> N
 
 
 def print_shares(
-    console: Console, turns: Sequence[tuple[Plan, Turn]], servers: Sequence[ServerProcess]
+    console: Console, turns: Sequence[tuple[Plan, Turn]], servers: Sequence[SearchProcess]
 ) -> None:
     """A row per server and a column per balancer: its share of the calls; and how it went for the callers."""
     slow = servers[-1].node
@@ -86,14 +86,14 @@ def print_shares(
     _print_table(console, "Who answered, under each balancer", table)
 
 
-def print_timeline(console: Console, entries: Sequence[Entry]) -> None:
+def print_timeline(console: Console, entries: Sequence[TimelineEntry]) -> None:
     """A row per deed of the demo, in seconds since the first call; what the client noticed has been shown."""
     table = _table(numbers=["s"])
     table.add_column("what happened")
     for entry in entries:
-        if entry.kind is not Kind.NOTICE:
-            style = "bold" if entry.kind is Kind.PART else ""
-            indent = "" if entry.kind is Kind.PART else "  "
+        if entry.kind is not EntryKind.NOTICE:
+            style = "bold" if entry.kind is EntryKind.PART else ""
+            indent = "" if entry.kind is EntryKind.PART else "  "
             table.add_row(f"{entry.at_s:.1f}", Text(indent + entry.text, style))
     _print_table(console, "Timeline", table)
 

@@ -15,16 +15,16 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from examples.search.fleet import Fleet, Row
-from examples.search.timeline import Entry, Kind, Timeline
+from examples.search.fleet import Fleet, ServerRow
+from examples.search.timeline import EntryKind, Timeline, TimelineEntry
 from examples.search.traffic import Traffic
 
 _REDRAW_S = 0.2
 _LAST_ENTRIES = 8
 _WIDE = 96
-"""From so many columns on there is room for whole addresses."""
+"""A terminal with this number of columns has room for whole addresses."""
 _STYLES = {"up": "green", "closed": "green", "-": "dim", "draining": "yellow", "half-open": "yellow"}
-_KIND_STYLES = {Kind.PART: "bold", Kind.DEED: "", Kind.NOTICE: "dim"}
+_KIND_STYLES = {EntryKind.PART: "bold", EntryKind.DEED: "", EntryKind.NOTICE: "dim"}
 
 
 @contextlib.asynccontextmanager
@@ -52,7 +52,7 @@ async def screen(console: Console, timeline: Timeline, fleet: Fleet, traffic: Tr
             redraw()
 
 
-def _picture(width: int, timeline: Timeline, rows: Sequence[Row], traffic: Traffic) -> Group:
+def _picture(width: int, timeline: Timeline, rows: Sequence[ServerRow], traffic: Traffic) -> Group:
     heading = Text.assemble((f"{timeline.elapsed_s:6.1f} s  ", "dim"), (timeline.part, "bold"))
     answered = sum(row.calls for row in rows)
     counts = Text.assemble(
@@ -60,7 +60,7 @@ def _picture(width: int, timeline: Timeline, rows: Sequence[Row], traffic: Traff
         f"{traffic.asked_again:,}; ",
         (f"failed: {traffic.failed:,}", "bold red" if traffic.failed else "bold green"),
     )
-    last = [entry for entry in timeline.entries if entry.kind is not Kind.PART][-_LAST_ENTRIES:]
+    last = [entry for entry in timeline.entries if entry.kind is not EntryKind.PART][-_LAST_ENTRIES:]
     lines = [_line(entry) for entry in last] + [Text() for _ in range(_LAST_ENTRIES - len(last))]
     for line in (heading, counts, *lines):
         line.truncate(width, overflow="ellipsis")
@@ -68,7 +68,7 @@ def _picture(width: int, timeline: Timeline, rows: Sequence[Row], traffic: Traff
     return Group(Text(), heading, Text(), _table(width, rows), Text(), counts, Text(), *lines)
 
 
-def _table(width: int, rows: Sequence[Row]) -> Table:
+def _table(width: int, rows: Sequence[ServerRow]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, padding=(0, 1, 0, 0))
     for heading in ("", "pid", "address" if width >= _WIDE else "port", "state", "breaker"):
         table.add_column(heading, no_wrap=True)
@@ -96,8 +96,8 @@ def _ms(value: float) -> str:
     return f"{value:.1f}" if value < 100 else f"{value:.0f}"
 
 
-def _line(entry: Entry) -> Text:
-    if entry.kind is Kind.PART:
+def _line(entry: TimelineEntry) -> Text:
+    if entry.kind is EntryKind.PART:
         return Text(f"\n{entry.at_s:6.1f} s  {entry.text}", _KIND_STYLES[entry.kind])
-    sign = "." if entry.kind is Kind.NOTICE else ">"
+    sign = "." if entry.kind is EntryKind.NOTICE else ">"
     return Text(f"{entry.at_s:6.1f} s  {sign} {entry.text}", _KIND_STYLES[entry.kind])

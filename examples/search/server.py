@@ -41,11 +41,11 @@ from examples.search.trouble import Trouble
 BEST_FILES = 5
 FILES_PER_LINE = 100
 LIMITS = rpcfw.Limits(min_ping_interval_s=0.5)
-"""The demo's client pings once a second, now and then a little sooner; the usual limit would mind after a while."""
+"""The demo's client pings once a second, sometimes a little sooner, which the default limit would refuse in time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Options:
+class ServerOptions:
     """The command line.
 
     Attributes:
@@ -53,10 +53,9 @@ class Options:
         node: the server's name, which goes with each reply, and into the registry as the label ``node``.
         registry: the URL of one to be registered in; None for none.
         weight: in the registry.
-        max_files: so many are indexed; None for all.
-        index_file: the index is read from there if it is there, else written there for other servers; None for neither.
-        attached: the server reads from stdin how it is to be, see `trouble`; it ends when stdin does, as that does with
-            the process that holds the other end.
+        max_files: how many files are indexed; None for all.
+        index_file: has the index; the first server writes it. None for no file.
+        attached: the server reads its `Behaviour` from stdin, and ends when that is closed.
     """
 
     listen: rpcfw.Endpoint
@@ -174,7 +173,7 @@ def keep_index(file: Path, index: Index) -> None:
     unfinished.replace(file)
 
 
-async def serve(options: Options, trouble: Trouble) -> None:
+async def serve(options: ServerOptions, trouble: Trouble) -> None:
     """Index, serve, register; until this task is cancelled. It leaves the registry then, and calls in progress end."""
     if options.index_file is not None:
         index = await shared_index(options.index_file, options.max_files)
@@ -194,7 +193,7 @@ async def serve(options: Options, trouble: Trouble) -> None:
         await server.wait_closed()
 
 
-async def serve_until_told_to_stop(options: Options) -> None:
+async def serve_until_told_to_stop(options: ServerOptions) -> None:
     """Serve until SIGTERM or SIGINT; a second signal ends the calls in progress too."""
     trouble = Trouble()
     serving = asyncio.ensure_future(serve(options, trouble))
@@ -204,8 +203,8 @@ async def serve_until_told_to_stop(options: Options) -> None:
     if options.attached:
         lines = asyncio.StreamReader()
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
-        heeding = asyncio.ensure_future(trouble.heed(lines))
-        heeding.add_done_callback(lambda _: serving.cancel())
+        following = asyncio.ensure_future(trouble.follow(lines))
+        following.add_done_callback(lambda _: serving.cancel())
     with contextlib.suppress(asyncio.CancelledError):
         await serving
 
@@ -227,13 +226,15 @@ def main() -> None:
     parser.add_argument(
         "--index", type=Path, metavar="FILE", help="read the index from there, or keep it there"
     )
-    parser.add_argument("--attached", action="store_true", help="heed stdin, and end when it ends")
+    parser.add_argument(
+        "--attached", action="store_true", help="read from stdin how to answer, and end when it ends"
+    )
     given = parser.parse_args()
     try:
         listen = rpcfw.Endpoint.parse(given.listen)
     except ValueError as error:
         parser.error(str(error))
-    options = Options(
+    options = ServerOptions(
         listen, given.node, given.registry, given.weight, given.files, given.index, given.attached
     )
     try:

@@ -8,8 +8,8 @@ import enum
 from collections.abc import Callable
 
 
-class Kind(enum.Enum):
-    """Whose an entry is."""
+class EntryKind(enum.Enum):
+    """What an entry is about."""
 
     PART = "part"
     """A part of the demo begins."""
@@ -20,11 +20,11 @@ class Kind(enum.Enum):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Entry:
-    """One thing that happened, so many seconds after the first."""
+class TimelineEntry:
+    """One thing that happened, and when: in seconds since the timeline began."""
 
     at_s: float
-    kind: Kind
+    kind: EntryKind
     text: str
 
 
@@ -32,11 +32,11 @@ class Timeline:
     """Entries in the order in which they happened. Its clock is the running loop's, and begins when it is made."""
 
     def __init__(self) -> None:
-        self.entries: list[Entry] = []
+        self.entries: list[TimelineEntry] = []
         self.part = ""
         self._loop = asyncio.get_running_loop()
         self._start = self._loop.time()
-        self._listeners: list[Callable[[Entry], None]] = []
+        self._listeners: list[Callable[[TimelineEntry], None]] = []
 
     @property
     def elapsed_s(self) -> float:
@@ -48,25 +48,25 @@ class Timeline:
         self.entries.clear()
         self._start = self._loop.time()
 
-    def on_entry(self, listener: Callable[[Entry], None]) -> None:
+    def on_entry(self, listener: Callable[[TimelineEntry], None]) -> None:
         """Tell this listener of each entry from now on."""
         self._listeners.append(listener)
 
     def begin(self, part: str) -> None:
         """A part of the demo begins."""
         self.part = part
-        self._add(Kind.PART, part)
+        self._add(EntryKind.PART, part)
 
     def tell(self, deed: str) -> None:
         """The demo does something, or sums up."""
-        self._add(Kind.DEED, deed)
+        self._add(EntryKind.DEED, deed)
 
     def notice(self, event: str) -> None:
         """The client has noticed something."""
-        self._add(Kind.NOTICE, event)
+        self._add(EntryKind.NOTICE, event)
 
-    def _add(self, kind: Kind, text: str) -> None:
-        entry = Entry(self.elapsed_s, kind, text)
+    def _add(self, kind: EntryKind, text: str) -> None:
+        entry = TimelineEntry(self.elapsed_s, kind, text)
         self.entries.append(entry)
         for listener in self._listeners:
             listener(entry)

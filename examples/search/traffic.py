@@ -24,7 +24,7 @@ from examples.search.workload import Question
 TIMEOUT_S = 10.0
 TIMES_ASKED = 3
 PAUSE_S = 0.02
-"""Between two calls of a caller: the servers are busy, and a machine with two cores is not choked by them."""
+"""Between two calls of a caller, so that the demo does not take all of a machine with two cores."""
 
 
 class Attempts:
@@ -188,7 +188,7 @@ class Traffic:
                 if error.code is rpcfw.Code.UNAVAILABLE and broke_in_its_middle and left:
                     statistics.asked_again += 1
                     tried.append(error.endpoint)
-                    route = rpcfw.Route()
+                    route = rpcfw.CallRoute()
                     route.tried += tried
                     stub = stub.with_options(route=route)
                     continue
@@ -212,5 +212,5 @@ def percentile(values: Sequence[float], percent: float) -> float:
 
 
 def encoded_bytes(messages: Sequence[Any]) -> int:
-    """The size of messages as they travel, without the frames around them."""
+    """The encoded size of messages, without the frames around them."""
     return sum(len(msgspec.msgpack.encode(message)) for message in messages)

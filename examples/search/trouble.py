@@ -1,6 +1,6 @@
-"""The trouble that the demo makes for a server: calls that fail, or that take long, until it is told otherwise.
+"""Middleware by which the demo makes a server fail its calls or answer slowly, to show how clients react.
 
-Middleware and three words. A real server needs none of this; what clients make of it is what the demo shows.
+A real server needs none of this.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import rpcfw
 SLOW_S = 0.25
 
 
-class Word(enum.Enum):
-    """What a server may be told to be."""
+class Behaviour(enum.Enum):
+    """How a server answers its calls."""
 
-    WELL = "well"
+    HEALTHY = "healthy"
     FAILING = "failing"
-    """Each call fails with UNAVAILABLE, as that of a server does which has lost its disk."""
+    """Each call fails with UNAVAILABLE, as if the server had lost its disk."""
     SLOW = "slow"
     """Each call waits for `SLOW_S` before it begins."""
 
@@ -28,22 +28,22 @@ class Trouble:
     """Middleware of one server.
 
     Attributes:
-        word: how the server is.
+        behaviour: how the server answers now.
     """
 
     def __init__(self) -> None:
-        self.word = Word.WELL
+        self.behaviour = Behaviour.HEALTHY
 
-    async def heed(self, lines: asyncio.StreamReader) -> None:
-        """Take a `Word` from each line, until there are no more."""
+    async def follow(self, lines: asyncio.StreamReader) -> None:
+        """Take a `Behaviour` from each line, until there are no more."""
         async for line in lines:
-            self.word = Word(line.decode().strip())
+            self.behaviour = Behaviour(line.decode().strip())
 
     def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
         async def troubled(call: rpcfw.Call) -> Any:
-            if self.word is Word.FAILING:
+            if self.behaviour is Behaviour.FAILING:
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this server was told to fail its calls")
-            if self.word is Word.SLOW:
+            if self.behaviour is Behaviour.SLOW:
                 await asyncio.sleep(SLOW_S)
             return await handler(call)
 

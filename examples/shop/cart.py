@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import rpcfw
 from examples.shop.contract import Cart, Catalog, Line, Order, Payment, Receipt
-from examples.shop.deployment import Settings, connect, serve
+from examples.shop.deployment import ServiceSettings, connect, serve
 from examples.shop.orders import Orders
 
 
@@ -41,14 +41,14 @@ class CartService(Cart):
 
 
 def customer() -> str:
-    """Who calls."""
+    """The name of the customer who calls."""
     return rpcfw.current_call().principal.name
 
 
 @contextlib.asynccontextmanager
 async def create() -> AsyncIterator[rpcfw.Server]:
     """What ``rpcfw run examples.shop.cart:create`` serves. Its client is open as long as the server."""
-    settings = Settings.from_environment()
+    settings = ServiceSettings.from_environment()
     async with connect(settings) as client:
         orders = Orders(settings.folder / "cart.db")
         yield serve("cart", CartService(orders, client.stub(Catalog), client.stub(Payment)), settings)

@@ -8,7 +8,7 @@ from pathlib import Path
 import rpcfw
 from examples.shop.contract import Catalog, Product, UnknownProduct
 from examples.shop.database import opened
-from examples.shop.deployment import Settings, serve
+from examples.shop.deployment import ServiceSettings, serve
 from examples.shop.products import products
 
 
@@ -57,5 +57,5 @@ class CatalogService(Catalog):
 
 def create() -> rpcfw.Server:
     """What ``rpcfw run examples.shop.catalog:create`` serves."""
-    settings = Settings.from_environment()
+    settings = ServiceSettings.from_environment()
     return serve("catalog", CatalogService(settings.folder / "catalog.db", products()), settings)

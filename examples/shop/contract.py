@@ -1,4 +1,4 @@
-"""What the services of the shop offer, and the messages that travel: all that a caller has to know.
+"""The interfaces of the shop's services, and their messages.
 
 Prices are whole cents. Values outside their bounds are refused before a method runs. All methods are idempotent, so
 that clients call again by themselves when a reply is lost.

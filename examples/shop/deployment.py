@@ -1,4 +1,4 @@
-"""What the processes of the shop have in common: where things are, and what stands around each server and client."""
+"""What all processes of the shop share: their settings, and the middleware and observers of each server and client."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from rpcfw.middleware import Propagate
 from rpcfw.telemetry import AccessLog, JsonFormatter, Tracing
 
 HANDED_ON = ("authorization", "request-id")
-"""Metadata that goes from hop to hop: who called first, and by which HTTP request."""
+"""Metadata that services pass on: the user's token, and the id of the HTTP request."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Settings:
-    """What a process is told by its environment.
+class ServiceSettings:
+    """What a process reads from its environment.
 
     Attributes:
         folder: has the databases and the keys.
@@ -31,13 +31,13 @@ class Settings:
     registry: str
 
     @classmethod
-    def from_environment(cls) -> Settings:
+    def from_environment(cls) -> ServiceSettings:
         """Read ``SHOP_FOLDER`` and ``SHOP_REGISTRY``."""
         return cls(Path(os.environ["SHOP_FOLDER"]), os.environ["SHOP_REGISTRY"])
 
 
-def serve(name: str, service: object, settings: Settings) -> rpcfw.Server:
-    """A server of the shop: it knows who calls, logs each call, and writes its part of each trace."""
+def serve(name: str, service: object, settings: ServiceSettings) -> rpcfw.Server:
+    """A server of the shop, with login, access log and traces."""
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler])
@@ -49,6 +49,6 @@ def serve(name: str, service: object, settings: Settings) -> rpcfw.Server:
     )
 
 
-def connect(settings: Settings) -> rpcfw.Client:
-    """A client for all services of the shop. It calls in the name of the user being served."""
+def connect(settings: ServiceSettings) -> rpcfw.Client:
+    """A client for all services of the shop. Its calls carry the token of the user being served."""
     return rpcfw.connect(settings.registry, middleware=[Propagate(*HANDED_ON)], observers=[Tracing()])

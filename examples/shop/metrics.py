@@ -23,7 +23,7 @@ class MethodCalls:
 
 
 async def read_metrics(urls: Sequence[str]) -> list[MethodCalls]:
-    """What all pages say of calls."""
+    """The calls on all pages."""
     async with httpx.AsyncClient() as browser:
         return [calls for url in urls for calls in calls_in((await browser.get(url)).text)]
 

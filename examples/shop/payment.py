@@ -7,7 +7,7 @@ from pathlib import Path
 import rpcfw
 from examples.shop.contract import CardDeclined, Payment, Receipt
 from examples.shop.database import opened
-from examples.shop.deployment import Settings, serve
+from examples.shop.deployment import ServiceSettings, serve
 
 DECLINED_CARD = "4000 0000 0000 0002"
 LOST_REPLY_CARD = "4000 0000 0000 0119"
@@ -47,5 +47,5 @@ class PaymentService(Payment):
 
 def create() -> rpcfw.Server:
     """What ``rpcfw run examples.shop.payment:create`` serves."""
-    settings = Settings.from_environment()
+    settings = ServiceSettings.from_environment()
     return serve("payment", PaymentService(settings.folder / "payment.db"), settings)

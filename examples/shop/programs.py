@@ -27,7 +27,7 @@ class Program:
         self._output = output
 
     async def printed(self, pattern: str, count: int = 1) -> list[str]:
-        """Wait until a pattern was printed so many times; gives what its group matched each time.
+        """Wait until a pattern was printed `count` times, and return what its group matched each time.
 
         Raises ProgramEnded when the program ends before.
         """

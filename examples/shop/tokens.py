@@ -1,4 +1,4 @@
-"""The tokens of those who are logged in. The website signs them; services check them with its public key.
+"""The tokens of users who are logged in. The website signs them; services check them with its public key.
 
 Where there is a login service already, its tokens take the place of these.
 """

@@ -82,7 +82,7 @@ async def tour(shop: RunningShop) -> tuple[list[Step], str]:
         await ada.ask("pays with a card without money", "POST", payment, declined, status=402)
         paid = await ada.ask("pays, and the bank's first answer is lost", "POST", payment, unlucky)
         request_id = paid.headers["X-Request-ID"]
-        steps.append(look_for_request(shop, request_id))
+        steps.append(await look_for_request(shop, request_id))
         await ada.ask("pays again, to be sure", "POST", payment, unlucky)
         steps.append(look_at_charges(shop, order["total_cents"]))
         steps.append(await look_at_metrics(shop))
@@ -110,9 +110,14 @@ def look_at_charges(shop: RunningShop, total_cents: int) -> Step:
     return Step("bank", "looks into its book", outcome, charges == [("ada", total_cents)])
 
 
-def look_for_request(shop: RunningShop, request_id: str) -> Step:
-    """Look into the logs: the id of a request must be where it led to."""
-    logs = [name for name in shop.services if request_id in (shop.folder / f"{name}.log").read_text()]
+async def look_for_request(shop: RunningShop, request_id: str) -> Step:
+    """Look into the logs: the id of a request must be where it led to. Processes write them a moment later."""
+    logs: list[str] = []
+    for _ in range(100):
+        logs = [name for name in shop.services if request_id in (shop.folder / f"{name}.log").read_text()]
+        if len(logs) > 1:
+            break
+        await asyncio.sleep(0.05)
     outcome = f"it is in those of {' and '.join(logs)}"
     return Step("system", "looks for that request in the logs", outcome, logs == ["payment", "cart"])
 

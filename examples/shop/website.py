@@ -31,7 +31,7 @@ from examples.shop.contract import (
     UnknownOrder,
     UnknownProduct,
 )
-from examples.shop.deployment import Settings, connect
+from examples.shop.deployment import ServiceSettings, connect
 from examples.shop.tokens import sign_token
 from examples.shop.traces import write_traces
 
@@ -106,7 +106,7 @@ async def cart(shop: Shop) -> list[Line]:
 
 @router.put("/cart/{sku}")
 async def put_in_cart(shop: Shop, sku: str, quantity: Annotated[Quantity, Body(embed=True)]) -> list[Line]:
-    """Have so many of a product in the cart; 0 takes it out."""
+    """Set how many of a product are in the cart; 0 takes it out."""
     return await shop.cart.put(sku, quantity)
 
 
@@ -137,7 +137,7 @@ async def answer_declared(request: Request, error: rpcfw.ServiceError) -> Respon
 
 
 async def answer_undeclared(request: Request, error: rpcfw.RpcError) -> Response:
-    """Any other error: its code. The text may name what is inside, so it stays there."""
+    """Any other error: only its code, since the text may name internals."""
     return JSONResponse({"error": error.code.name}, STATUS_OF_CODE.get(error.code, 500))
 
 
@@ -160,7 +160,7 @@ def website(client: rpcfw.Client, accounts: Accounts, private_key: str) -> FastA
 
 def create() -> FastAPI:
     """What ``uvicorn --factory examples.shop.website:create`` runs."""
-    settings = Settings.from_environment()
+    settings = ServiceSettings.from_environment()
     write_traces("website", settings.folder)
     private_key = (settings.folder / "login.key").read_text()
     return website(connect(settings), Accounts(settings.folder / "accounts.db"), private_key)

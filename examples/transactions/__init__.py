@@ -2,21 +2,22 @@
 
 | where | what |
 |---|---|
-| `context` | the block around calls that belong together, and the middleware that makes them branches |
+| `context` | the block of a transaction, and the middleware that makes its calls branches |
 | `machine` | a transaction as a state machine: events in, states and messages out |
-| `coordinator`, `log` | the service around it, which has each state on its disk before anything follows from it |
+| `coordinator`, `log` | the service around it, and its disk |
+| `active_transactions`, `messenger` | what it writes to the log, and only then tells the branches |
 | `replica`, `replicated_log`, `lease` | one of several coordinators: they keep a log by Raft, or share a database |
 | `participant` | a service's side: local transactions that are parts of branches, and what the coordinator tells them |
 | `guard` | a table that lets each action of a branch take effect once, and never after it was undone |
 | `pruning` | forgets rows of that table when nothing can need them |
 | `fence` | the latest epoch of each log, so that a coordinator that was replaced is refused |
-| `redo` | what branches are going to change, on disk with its locks until the outcome is known |
-| `peers`, `termination` | what participants ask each other, and how they end a transaction without its coordinator |
+| `redo` | the planned changes of branches, on disk with their locks until the outcome is known |
+| `peers`, `termination` | how participants of three-phase commit end a transaction without its coordinator |
 | `database` | a function in a local transaction, on SQLite, PostgreSQL or MariaDB; transactions kept prepared |
 | `emulated_xa` | the same promise where a database does not prepare transactions |
 | `statements`, `catalog`, `recorder` | what SQL changes, and which rows it needs for itself |
 | `undo` | rows as they were before, on disk until the outcome is known |
-| `row_locks` | rows that a transaction keeps from others, at the coordinator |
+| `row_locks` | locks on rows, kept by the coordinator |
 | `scheme`, `schemes` | what a scheme is; the schemes, one module each |
 | `messages` | reliable messages, for services that do without a coordinator |
 | `shop` | orders, stock and accounts, in each scheme |

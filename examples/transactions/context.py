@@ -107,8 +107,8 @@ class Transactions:
 
         Raises:
             Aborted: a call failed, or the block took too long. Nothing is left of the transaction in the end.
-            OutcomeUnknown: the coordinator did not say in time whether it is committed; or the caller has asked for it
-                before, by the same `ID`.
+            OutcomeUnknown: the coordinator did not say in time whether it is committed; or the caller has given it an
+                `ID`, and has asked for it before, or the coordinator did not say that it has begun.
         """
         gid = wanted_gid(scheme)
         try:
@@ -116,6 +116,8 @@ class Transactions:
         except TooLate:
             raise OutcomeUnknown(gid) from None
         except rpcfw.RpcError as error:
+            if gid == _used.get():  # the caller's: the same call may come again, and begin it then
+                raise OutcomeUnknown(gid) from error
             raise Aborted(gid, str(error)) from error
         block = _Block(gid)
         token = _current.set(block)
@@ -140,7 +142,7 @@ class Transactions:
                 await self._coordinator.decide(gid, False)
 
     async def _commit(self, gid: str, timeout_s: float) -> Outcome:
-        """Ask until there is an answer: who gives up does not know what has become of it."""
+        """Ask until there is an answer: after giving up, the outcome is unknown."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:

@@ -1,4 +1,4 @@
-"""What coordinator and participants ask of each other, and what a caller is told. The same for all schemes."""
+"""The services of coordinator and participants, and the errors of transactions. The same for all schemes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Status(msgspec.Struct, frozen=True):
     troubles: dict[str, str]
 
 
-class Entry(msgspec.Struct, frozen=True):
+class HistoryEntry(msgspec.Struct, frozen=True):
     """A line of a transaction's history.
 
     Attributes:
@@ -108,7 +108,7 @@ class Coordinator(Protocol):
 
     @rpcfw.method(idempotent=True, raises=[RowLocked, TooLate])
     async def lock(self, gid: Name, branch: Name, rows: Rows, wait_s: Seconds) -> None:
-        """Lock rows that a branch is going to change, all or none, as soon as no other transaction has them.
+        """Lock rows that a branch will change, all or none, as soon as no other transaction has them.
 
         They are free again with the commit, or when the branch has undone what it did.
         """
@@ -146,7 +146,7 @@ class Coordinator(Protocol):
         """Give up what branches of a decided transaction have not done. The caller sets it right by hand."""
 
     @rpcfw.idempotent
-    async def history(self, gid: Name) -> list[Entry]:
+    async def history(self, gid: Name) -> list[HistoryEntry]:
         """What has happened to a transaction, with what operators did and why; the first 1,000 entries."""
         ...
 

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import msgspec
 
-from examples.transactions.contract import Entry, Epoch
+from examples.transactions.contract import Epoch, HistoryEntry
 from examples.transactions.database import Database, Tables
 from examples.transactions.machine import Event, State
 
@@ -45,7 +45,7 @@ class Log(Protocol):
     async def start(self) -> tuple[Epoch, list[State]]:
         """Take the log over from who had it. Returns the epoch that begins, and what is unfinished.
 
-        Who has started before may do so again, to see what a failed write has left. This raises Superseded if another
+        A coordinator may call it again, to see what a failed write has left. This raises Superseded if another
         coordinator has taken over meanwhile.
         """
         ...
@@ -61,7 +61,7 @@ class Log(Protocol):
         """The state of a transaction, or None if there is none of that name."""
         ...
 
-    async def history(self, gid: str) -> list[Entry]:
+    async def history(self, gid: str) -> list[HistoryEntry]:
         """The first events of a transaction, with their times."""
         ...
 
@@ -120,12 +120,12 @@ class DatabaseLog:
         rows = await self._database.transact(lambda tables: tables.rows(query, gid))
         return _state(rows[0]) if rows else None
 
-    async def history(self, gid: str) -> list[Entry]:
+    async def history(self, gid: str) -> list[HistoryEntry]:
         """See `Log.history`."""
         query = f"""SELECT written_at, event FROM transaction_events
             WHERE gid = ? ORDER BY number LIMIT {MOST_ENTRIES}"""
         rows = await self._database.transact(lambda tables: tables.rows(query, gid))
-        return [Entry(at, msgspec.json.decode(event, type=Event | None)) for at, event in rows]
+        return [HistoryEntry(at, msgspec.json.decode(event, type=Event | None)) for at, event in rows]
 
     async def prune(self, keep_s: float) -> bool:
         """See `Log.prune`."""
@@ -144,7 +144,7 @@ class DatabaseLog:
 
 
 def _start(tables: Tables, epoch: int) -> tuple[str, int, list[tuple[str]]]:
-    """Begin the next epoch. That of who asks is 0 if it has not begun one before."""
+    """Begin the next epoch. The caller's own is 0 if it has not begun one before."""
     tables.add("logs", name="coordinator", id=random.randbytes(8).hex(), epoch=0, writes=0)
     if epoch:
         _write_as(tables, epoch)

@@ -1,4 +1,4 @@
-"""A transaction as a state machine: what may happen to it, and what its branches are told then.
+"""A transaction as a state machine: events, states, and the messages to its branches.
 
 No I/O and no clock. `advance` takes a state and an event, and returns the next state and the messages that follow
 from it. The coordinator has the state on its disk before it sends them, and repeats each until it is answered. What
@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 Outcome = Literal["open", "committed", "aborted"]
-"""What the one who began a transaction is told. It changes once."""
+"""What the initiator of a transaction is told. It changes once."""
 
 
 class Branch(msgspec.Struct, frozen=True):
@@ -45,9 +45,9 @@ class State(msgspec.Struct, frozen=True):
         gid: its name everywhere: that of its scheme, a hyphen, and something unique.
         timeout_s: how long it may be open; then it expires.
         action: what its branches were told last; empty while they are called.
-        outcome: what the one who began it is told.
+        outcome: what the initiator is told.
         branches: in the order of their calls.
-        owner: a name for the one who began it. Nobody else can begin it again.
+        owner: a name for the initiator. Nobody else can begin it again.
     """
 
     gid: str
@@ -72,14 +72,14 @@ class Enlist(msgspec.Struct, frozen=True, tag=True):
 
 
 class Lock(msgspec.Struct, frozen=True, tag=True):
-    """A branch is going to change these rows. No other transaction has them locked."""
+    """A branch has locked these rows, which it will change."""
 
     branch: str
     rows: tuple[str, ...]
 
 
 class Decide(msgspec.Struct, frozen=True, tag=True):
-    """The one who began the transaction wants it committed, or aborted."""
+    """The initiator wants the transaction committed, or aborted."""
 
     commit: bool
 
@@ -146,7 +146,7 @@ def tell(state: State, action: str, outcome: Outcome = "open") -> State:
 
 
 def decide(state: State, event: Event, *, commit: str, abort: str) -> State:
-    """The state after an event where the one who began it decides, or time does, and what branches are told then."""
+    """The state after an event, in schemes where the initiator or the timeout decides."""
     if state.outcome == "open":
         match event:
             case Decide(commit=True):

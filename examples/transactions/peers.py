@@ -1,4 +1,4 @@
-"""What participants of three-phase commit know of a transaction, and what they tell each other.
+"""The state of a transaction at a participant of three-phase commit, and the service by which participants ask for it.
 
 On disk that is the outcome, or how far each redo record has come. In memory it is whether this process has been there
 from the first call on, and who leads: the coordinator, or a participant that could not reach it.
@@ -6,6 +6,7 @@ from the first call on, and who leads: the coordinator, or a participant that co
 
 from __future__ import annotations
 
+import asyncio
 from typing import Literal, Protocol
 
 import msgspec
@@ -20,7 +21,7 @@ Decided = Literal["committed", "aborted"]
 Standing = Literal["none", "prepared", "pre_committed", "committed", "aborted"]
 """How far a transaction is at a participant; "none" where it has no branches."""
 DEAD_S = 3.0
-"""Who has not answered for that long is taken for dead. A longer pause counts as a crash."""
+"""A server that has not answered for this time is taken for dead. A longer pause counts as a crash."""
 COORDINATOR, NOBODY = "", " "
 """Leaders that come before all participants, whose names are their order."""
 
@@ -28,7 +29,7 @@ OUTCOME = ""
 """The name under which the guard has what a transaction has become. No branch has it."""
 
 
-class Answer(msgspec.Struct, frozen=True):
+class PeerReport(msgspec.Struct, frozen=True):
     """What a participant says of a transaction.
 
     Attributes:
@@ -45,7 +46,7 @@ class Peers(Protocol):
     """What participants ask each other when the coordinator does not answer."""
 
     @rpcfw.method(idempotent=True, timeout_s=1.0)
-    async def ask(self, gid: Name, leader: Name, wanted: Standing = "none") -> Answer:
+    async def ask(self, gid: Name, leader: Name, wanted: Standing = "none") -> PeerReport:
         """How far a transaction is, for a participant that may lead it now, and may want it further than that."""
         ...
 
@@ -60,18 +61,26 @@ class Operational:
         self._gids: set[str] = set()
         self._leaders: dict[str, str] = {}
         self._seen_at = 0.0
+        self._has_any = asyncio.Event()
 
     def __contains__(self, gid: str) -> bool:
         return gid in self._gids
 
-    def add(self, gid: str) -> None:
-        """The first call of a transaction was served here."""
+    async def wait(self) -> None:
+        """Return as soon as there is one."""
+        await self._has_any.wait()
+
+    def add(self, gid: str, served_at: float) -> None:
+        """The first call of a transaction was served here, at this time of the event loop."""
+        self._seen_at = min(self._seen_at, served_at) if self._gids else served_at
         self._gids.add(gid)
+        self._has_any.set()
 
     def tick(self, now: float) -> None:
-        """Call this often. A process that was paused for long has missed something in all transactions."""
+        """Call this often while there are any. A process that was paused for long has missed something in each."""
         if now - self._seen_at > DEAD_S / 2:
             self._gids.clear()
+            self._has_any.clear()
         self._seen_at = now
 
     def leader(self, gid: str) -> str:
@@ -88,6 +97,8 @@ class Operational:
     def forget(self, gid: str) -> None:
         """The transaction is over here."""
         self._gids.discard(gid)
+        if not self._gids:
+            self._has_any.clear()
         self._leaders.pop(gid, None)
 
 

@@ -1,7 +1,7 @@
 """Forgets guard rows when nothing that could still come needs them.
 
-A guard row is there for duplicates. The coordinator and the broker repeat what is not over, and say what that is; all
-else is older than `keep_s` only if a client, a server or the network has held it for so long.
+A guard row is there for duplicates. Coordinator and broker list the transactions and messages that they may repeat.
+Other duplicates would have to be delayed by a client, a server or the network for longer than `keep_s`.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, NoReturn
 from examples.transactions.catalog import queries
 from examples.transactions.database import Tables, Value
 from examples.transactions.statements import Statement, Unsupported, read
-from examples.transactions.undo import Change, Row, packed, quoted
+from examples.transactions.undo import Row, RowChange, packed, quoted
 
 MOST_LOCKS = 1000
 """Of a branch: one for each row, and one for each value that has to be unique."""
@@ -29,8 +29,8 @@ class _Table(NamedTuple):
     key: list[str]
     unique: list[list[str]]
 
-    def change(self, before: Row | None, after: Row | None = None) -> Change:
-        return Change(self.name, self.key, self.columns, before, after)
+    def change(self, before: Row | None, after: Row | None = None) -> RowChange:
+        return RowChange(self.name, self.key, self.columns, before, after)
 
 
 class Recorder:
@@ -46,7 +46,7 @@ class Recorder:
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
         self._known: dict[str, _Table] = {}
-        self.changes: list[Change] = []
+        self.changes: list[RowChange] = []
         self.locks: set[str] = set()
         self.refused: Unsupported | None = None
 
@@ -148,7 +148,7 @@ class Recorder:
         return self._known[name]
 
 
-def _unique_values(change: Change, table: _Table) -> set[str]:
+def _unique_values(change: RowChange, table: _Table) -> set[str]:
     """Locks on values that the row takes or gives up. While it may get one back, no other row can have that."""
     names = set()
     for columns in table.unique:

@@ -1,4 +1,4 @@
-"""Redo records: what a branch is going to change, kept on disk together with its lock until the outcome is known.
+"""Redo records: the planned changes of a branch, kept on disk together with their lock until the outcome is known.
 
 The changes are made once, to see whether they can be and what they give, and taken back in the same local
 transaction. A commit makes them again, and an abort only has to remove the record. Until then nobody else gets the
@@ -34,7 +34,7 @@ class Locked(Exception):
         self.gid = gid
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True):
+class RecordedChange(msgspec.Struct, frozen=True, array_like=True):
     """A statement with its values and the number of rows it changed, or a table and its columns for a new row."""
 
     text: str
@@ -60,12 +60,12 @@ class _Recorder:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self.changes: list[Change] = []
+        self.changes: list[RecordedChange] = []
 
     def run(self, statement: str, *values: Value) -> int:
         rows = self._tables.run(statement, *values)
         if rows:
-            self.changes.append(Change(statement, _as_text(values), rows))
+            self.changes.append(RecordedChange(statement, _as_text(values), rows))
         return rows
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
@@ -74,7 +74,7 @@ class _Recorder:
     def add(self, table: str, **columns: Value) -> bool:
         is_new = self._tables.add(table, **columns)
         if is_new:
-            self.changes.append(Change(table, _as_text((*columns.values(),)), columns=(*columns,)))
+            self.changes.append(RecordedChange(table, _as_text((*columns.values(),)), columns=(*columns,)))
         return is_new
 
 
@@ -147,15 +147,15 @@ class Redo:
                 _redo(self._tables, changes)
             self._tables.run("DELETE FROM redo_records WHERE locked = ?", self._lock)
 
-    def _read(self) -> tuple[str | None, dict[str, list[Change]]]:
+    def _read(self) -> tuple[str | None, dict[str, list[RecordedChange]]]:
         rows = self._tables.rows("SELECT gid, changes FROM redo_records WHERE locked = ?", self._lock)
         if not rows:
             return None, {}
         [(owner, changes)] = rows
-        return owner, msgspec.json.decode(changes, type=dict[str, list[Change]])
+        return owner, msgspec.json.decode(changes, type=dict[str, list[RecordedChange]])
 
 
-def _redo(tables: Tables, changes: dict[str, list[Change]]) -> None:
+def _redo(tables: Tables, changes: dict[str, list[RecordedChange]]) -> None:
     for branch in changes.values():
         for change in branch:
             change.redo(tables)

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from examples.transactions import contract
-from examples.transactions.contract import Entry, Status
+from examples.transactions.contract import HistoryEntry, Status
 from examples.transactions.coordinator import Coordinator
 from examples.transactions.log import Superseded
 from examples.transactions.machine import Outcome
@@ -155,6 +155,6 @@ class Replica(contract.Coordinator):
         """See the contract."""
         await (await self._leader()).abandon(gid, why)
 
-    async def history(self, gid: str) -> list[Entry]:
+    async def history(self, gid: str) -> list[HistoryEntry]:
         """See the contract."""
         return await (await self._leader(is_to_read=True)).history(gid)

@@ -1,12 +1,14 @@
 """The coordinator's log on several coordinators at once, by Raft: it is there as long as a majority of them is.
 
-All of it is in memory, with what is over until that is pruned, and on the disk of each. States and events are bytes
-here, so that members of two versions have the same.
+All of it is in memory and on the disk of each, until it is pruned. Of transactions that were over long ago that is only
+what callers may ask for: a snapshot has all of them. States and events are bytes here, so that members of two versions
+have the same.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +17,7 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from examples.transactions.contract import Entry, Epoch
+from examples.transactions.contract import Epoch, HistoryEntry
 from examples.transactions.log import MOST_ENTRIES, PRUNED_AT_ONCE, Superseded
 from examples.transactions.machine import Event, State
 from rpcfw_raft import Member, UnknownCommand
@@ -24,7 +26,12 @@ MOST_BYTES = 256 * 1024
 """Of changes in one command; a single change may be larger, up to the member's ``max_command_bytes``."""
 PAUSE_S = 0.05
 """Before a command is proposed again."""
-FORMAT = 1
+WHOLE = 10_000
+"""Transactions that are over and have their whole history: the latest ones. All members need the same number."""
+SHORTENED_AT_ONCE = 100
+"""Of the others, as the first ones of a dict are slow to find."""
+FORMAT = 2
+"""Of snapshots. Those of format 1 have no `past`."""
 
 
 class _Start(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -39,6 +46,8 @@ class _Change(msgspec.Struct, frozen=True, array_like=True):
     is_over: bool
     state: bytes
     event: bytes
+    outcome: bytes = b""
+    """The state without its branches, but for those in trouble. Only of a transaction that is over."""
 
 
 class _Write(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -62,6 +71,7 @@ class _Record(msgspec.Struct, array_like=True):
     at: int
     state: bytes
     events: list[tuple[int, bytes]]
+    outcome: bytes = b""
 
 
 class _Saved(msgspec.Struct, array_like=True):
@@ -71,6 +81,7 @@ class _Saved(msgspec.Struct, array_like=True):
     written: int
     open: dict[str, _Record]
     over: dict[str, bytes]
+    past: dict[str, bytes] = {}
 
 
 class LogMachine:
@@ -81,13 +92,15 @@ class LogMachine:
         epoch: of the coordinator that may write.
         written: the number of its last write.
         open: transactions that are unfinished, by their gids.
-        over: the others, in the order of their ends, packed: there are many, and a snapshot must not take long.
+        over: the latest of the others, in the order of their ends, packed: a snapshot must not take long.
+        past: those before them, each with its outcome and its last event.
     """
 
     def __init__(self) -> None:
         self.id, self.epoch, self.written = "", 0, 0
         self.open: dict[str, _Record] = {}
         self.over: dict[str, bytes] = {}
+        self.past: dict[str, bytes] = {}
 
     def apply(self, command: bytes) -> Any:
         """Do what a command says."""
@@ -111,40 +124,57 @@ class LogMachine:
                         self._change(change, at)
                 return epoch == self.epoch
             case _Prune(before=before):
-                old = [gid for _, gid in zip(range(PRUNED_AT_ONCE), self.over, strict=False)]
-                old = [gid for gid in old if _unpack(self.over[gid]).at < before]
+                oldest = itertools.islice(
+                    itertools.chain(self.past.items(), self.over.items()), PRUNED_AT_ONCE
+                )
+                old = [gid for gid, packed in oldest if _unpack(packed).at < before]
                 for gid in old:
-                    del self.over[gid]
+                    self._forget(gid)
                 return len(old) == PRUNED_AT_ONCE
 
     def find(self, gid: str) -> _Record | None:
         """The record of a transaction."""
-        packed = self.over.get(gid)
+        packed = self.over.get(gid) or self.past.get(gid)
         return self.open.get(gid) if packed is None else _unpack(packed)
 
     def _change(self, change: _Change, at: int) -> None:
         record = self.find(change.gid) or _Record(at, b"", [])
-        record.at, record.state = at, change.state
+        record.at, record.state, record.outcome = at, change.state, change.outcome
         if len(record.events) < MOST_ENTRIES:
             record.events.append((at, change.event))
         self.open.pop(change.gid, None)
-        self.over.pop(change.gid, None)
+        self._forget(change.gid)
         if change.is_over:
             self.over[change.gid] = msgspec.msgpack.encode(record)
+            self._shorten()
         else:
             self.open[change.gid] = record
 
+    def _forget(self, gid: str) -> None:
+        self.over.pop(gid, None)
+        self.past.pop(gid, None)
+
+    def _shorten(self) -> None:
+        """Keep only the outcomes of those that were over first."""
+        if len(self.over) < WHOLE + SHORTENED_AT_ONCE:
+            return
+        for gid in [*itertools.islice(self.over, SHORTENED_AT_ONCE)]:
+            record = _unpack(self.over.pop(gid))
+            short = _Record(record.at, record.outcome or record.state, record.events[-1:])
+            self.past[gid] = msgspec.msgpack.encode(short)
+
     def save(self) -> bytes:
         """See `rpcfw_raft.StateMachine`."""
-        return msgspec.msgpack.encode(_Saved(FORMAT, self.id, self.epoch, self.written, self.open, self.over))
+        saved = _Saved(FORMAT, self.id, self.epoch, self.written, self.open, self.over, self.past)
+        return msgspec.msgpack.encode(saved)
 
     def load(self, state: bytes) -> None:
         """See `rpcfw_raft.StateMachine`. Raises ValueError for what a newer version wrote."""
         saved = msgspec.msgpack.decode(state, type=_Saved)
-        if saved.format != FORMAT:
+        if saved.format > FORMAT:
             raise ValueError(f"format {saved.format} of the log of transactions is newer than this version")
         self.id, self.epoch, self.written = saved.id, saved.epoch, saved.written
-        self.open, self.over = saved.open, saved.over
+        self.open, self.over, self.past = saved.open, saved.over, saved.past
 
 
 class ReplicatedLog:
@@ -184,11 +214,11 @@ class ReplicatedLog:
         record = self._machine.find(gid)
         return None if record is None else _state(record)
 
-    async def history(self, gid: str) -> list[Entry]:
+    async def history(self, gid: str) -> list[HistoryEntry]:
         """See `Log.history`."""
         record = self._machine.find(gid)
         events = () if record is None else record.events
-        return [Entry(at, msgspec.msgpack.decode(event, type=Event | None)) for at, event in events]
+        return [HistoryEntry(at, msgspec.msgpack.decode(event, type=Event | None)) for at, event in events]
 
     async def prune(self, keep_s: float) -> bool:
         """See `Log.prune`."""
@@ -218,15 +248,26 @@ def _divided(changes: Sequence[tuple[State, Event | None]]) -> Iterator[list[_Ch
     size = 0
     for state, event in changes:
         change = _Change(
-            state.gid, state.is_over, msgspec.msgpack.encode(state), msgspec.msgpack.encode(event)
+            state.gid,
+            state.is_over,
+            msgspec.msgpack.encode(state),
+            msgspec.msgpack.encode(event),
+            _outcome(state),
         )
-        length = len(change.state) + len(change.event)
+        length = len(change.state) + len(change.event) + len(change.outcome)
         if some and size + length > MOST_BYTES:
             yield some
             some, size = [], 0
         some.append(change)
         size += length
     yield some
+
+
+def _outcome(state: State) -> bytes:
+    if not state.is_over:
+        return b""
+    in_trouble = tuple(branch for branch in state.branches if branch.trouble)
+    return msgspec.msgpack.encode(msgspec.structs.replace(state, branches=in_trouble))
 
 
 def _state(record: _Record) -> State:

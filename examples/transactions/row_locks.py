@@ -21,7 +21,7 @@ class _Waiter:
 
 
 class RowLocks:
-    """Which transaction has which rows, and who waits for them."""
+    """Which transaction has which rows, and which ones wait for them."""
 
     def __init__(self) -> None:
         self._owners: dict[str, str] = {}
@@ -69,7 +69,7 @@ class RowLocks:
         for row in freed:
             del self._owners[row]
         self.take(gid, kept)
-        for row in freed.difference(kept):
+        for row in sorted(freed.difference(kept)):  # so that a simulation is the same each time
             for waiter in self._wanted.get(row, ()):
                 if not waiter.granted.done() and not self._blocked(waiter.gid, waiter.rows):
                     self.take(waiter.gid, waiter.rows)

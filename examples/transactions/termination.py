@@ -4,8 +4,8 @@ The first of them that has missed nothing leads. If one is pre-committed, all th
 commit; otherwise none can have committed, and they abort. Those that were away ask for the outcome. If all were away,
 they wait until all are back.
 
-After Dale Skeen, "Nonblocking commit protocols" (1981). It takes who does not answer for dead, so a partition may
-have two leaders, which decide differently.
+After Dale Skeen, "Nonblocking commit protocols" (1981). It takes servers that do not answer for dead, so in a partition
+there may be two leaders, which decide differently.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ import rpcfw
 from examples.transactions import peers, redo
 from examples.transactions.contract import Coordinator
 from examples.transactions.database import Tables
-from examples.transactions.peers import COORDINATOR, DEAD_S, NOBODY, Answer, Decided, Peers
+from examples.transactions.peers import COORDINATOR, DEAD_S, NOBODY, Decided, PeerReport, Peers
 from examples.transactions.scheme import Resource
 from rpcfw.crash_points import crash_point
 
-LOOK_S = 1.0
-"""How often a participant looks for transactions in doubt."""
+LOOK_S, IDLE_LOOK_S = 1.0, 5.0
+"""How often a participant looks for transactions in doubt, and how often where it knows of none."""
 T = TypeVar("T")
 _logger = logging.getLogger("examples.transactions")
 
@@ -70,7 +70,7 @@ class Termination(Peers):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def ask(self, gid: str, leader: str, wanted: peers.Standing = "none") -> Answer:
+    async def ask(self, gid: str, leader: str, wanted: peers.Standing = "none") -> PeerReport:
         """See `Peers.ask`."""
         self._tick()
         follows = leader < self._name and self._operational.follow(gid, leader)
@@ -89,13 +89,14 @@ class Termination(Peers):
         is_operational = gid in self._operational
         if standing not in {"prepared", "pre_committed"}:
             self._operational.forget(gid)
-        return Answer(standing, is_operational)
+        return PeerReport(standing, is_operational)
 
     def _tick(self) -> None:
         self._operational.tick(asyncio.get_running_loop().time())
 
     async def _tick_always(self) -> None:
         while True:
+            await self._operational.wait()
             self._tick()
             await asyncio.sleep(DEAD_S / 10)
 
@@ -105,11 +106,15 @@ class Termination(Peers):
             try:
                 now = await self._database.transact(lambda tables: redo.in_doubt(tables, self._scheme))
                 await asyncio.gather(
-                    *map(self._look, now & before)
+                    *map(self._look, sorted(now & before))
                 )  # younger ones are most likely about to end
                 before = now
             except Exception:
                 _logger.exception("transactions in doubt cannot be read")
+            if not before:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(IDLE_LOOK_S - LOOK_S):
+                        await self._operational.wait()
             await asyncio.sleep(LOOK_S)
 
     async def _look(self, gid: str) -> None:
@@ -142,7 +147,7 @@ class Termination(Peers):
         """Decide with those that have missed nothing."""
         if not self._operational.follow(gid, self._name):
             return
-        answers = await self._ask(gid, followers, self._name)
+        answers = await self._ask(gid, sorted(followers), self._name)
         if await self._adopt(gid, answers):
             return
         outcome: Decided = "aborted"
@@ -162,16 +167,16 @@ class Termination(Peers):
 
     async def _ask(
         self, gid: str, names: Collection[str], leader: str, wanted: peers.Standing = "none"
-    ) -> dict[str, Answer]:
+    ) -> dict[str, PeerReport]:
         """What those of these participants say that are there."""
 
-        async def ask(name: str) -> Answer | None:
+        async def ask(name: str) -> PeerReport | None:
             return await _reach(lambda: self._others[name].ask(gid, leader, wanted))
 
         answers = await asyncio.gather(*map(ask, names))
         return {name: answer for name, answer in zip(names, answers, strict=True) if answer is not None}
 
-    async def _adopt(self, gid: str, answers: Mapping[str, Answer]) -> bool:
+    async def _adopt(self, gid: str, answers: Mapping[str, PeerReport]) -> bool:
         """Do what others have done already."""
         for answer in answers.values():
             if answer.standing == "committed" or answer.standing == "aborted":

@@ -26,7 +26,7 @@ Row = list[Value]
 _encoder = json.JSONEncoder(default=lambda data: {"hex": data.hex()}, ensure_ascii=False)
 
 
-class Change(NamedTuple):
+class RowChange(NamedTuple):
     """A row, before and after a statement. None where there was none.
 
     Attributes:
@@ -79,7 +79,7 @@ class Change(NamedTuple):
         return " AND ".join(f"{quoted(column)} = ?" for column in self.key)
 
 
-def write(tables: Tables, gid: str, branch: str, changes: Sequence[Change]) -> None:
+def write(tables: Tables, gid: str, branch: str, changes: Sequence[RowChange]) -> None:
     """Keep what a branch has changed, in the local transaction that changes it."""
     if changes:
         [(number,)] = tables.rows("SELECT COALESCE(MAX(number), 0) + 1 FROM undo_records WHERE gid = ?", gid)
@@ -97,7 +97,7 @@ def undo(tables: Tables, gid: str) -> str:
     Returns why it cannot, and changes nothing, if somebody else has changed one of the rows since.
     """
     records = tables.rows("SELECT changes FROM undo_records WHERE gid = ? ORDER BY number", gid)
-    changes = [Change(*one) for (text,) in records for one in json.loads(text, object_hook=_as_bytes)]
+    changes = [RowChange(*one) for (text,) in records for one in json.loads(text, object_hook=_as_bytes)]
     first = {one.name: one.before for one in reversed(changes)}
     settled = set()
     for name, last in {one.name: one for one in changes}.items():

@@ -1,10 +1,11 @@
-"""Login: who makes a call, and whether they may. Middleware for both sides, and rules that stand above methods."""
+"""Login: middleware that identifies callers, on both sides, and decorators that say who may call a method."""
 
 from typing import TYPE_CHECKING, Any
 
 from rpcfw.auth.bearer import BearerToken, Token
 from rpcfw.auth.certificates import ClientCertificates
-from rpcfw.auth.login import Authenticator, Login, bearer_token, refused
+from rpcfw.auth.credentials import bearer_token, refused
+from rpcfw.auth.login import Authenticator, Login
 from rpcfw.auth.on_behalf import OnBehalf, on_behalf_of
 from rpcfw.auth.rules import AccessRule, public, requires
 from rpcfw.auth.static_tokens import StaticTokens, hash_token
@@ -35,7 +36,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """What needs PyJWT is imported when it is asked for."""
+    """Import `JwtTokens`, which needs PyJWT, only when it is used."""
     if name != "JwtTokens":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:

@@ -1,4 +1,4 @@
-"""BearerToken, the client's side of a login: each call gets a token, which is renewed before it ends."""
+"""BearerToken, the client's side of a login: sends a token with each call, and renews it in time."""
 
 from __future__ import annotations
 
@@ -6,35 +6,37 @@ import asyncio
 import base64
 import binascii
 import dataclasses
+import functools
 import json
 import math
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import msgspec
 
+from rpcfw.argument_checks import check_number
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.refreshed import Refreshed
-from rpcfw.call import Call, Handler, pack_metadata
+from rpcfw.call import Call, Handler
 from rpcfw.clock import wall_clock
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import CallKind
-from rpcfw.items import is_cancel_safe, through
-from rpcfw.mistakes import check_number
+from rpcfw.items import WatchedItems, through
+from rpcfw.metadata import pack_metadata
 
 _REFUSED_S: Final = 10.0
-"""A refused token is replaced at most this often."""
+"""The least time between two replacements of refused tokens."""
 _UNARY = CallKind.UNARY
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Token:
-    """A token that does not say itself when it ends, as a JSON Web Token does.
+    """A token with its lifetime, for tokens that do not contain it. JSON Web Tokens do.
 
     Attributes:
         value: the token.
-        expires_in_s: how long it can be used from now on, as the `expires_in` of OAuth 2 has it.
+        expires_in_s: seconds from now until it expires, like the `expires_in` of OAuth 2.
     """
 
     value: str = dataclasses.field(repr=False)
@@ -42,7 +44,7 @@ class Token:
 
 
 TokenSource = str | Path | Callable[[], str | Token | Awaitable[str | Token]]
-"""A token, a file that has one, or a function that gets one."""
+"""A token, a file that contains one, or a function that gets one."""
 
 
 class BearerToken:
@@ -50,17 +52,17 @@ class BearerToken:
 
         rpcfw.connect(url, middleware=[BearerToken(fetch_token)])
 
-    A function is asked for a token by the first call and again `margin_s` before that ends, once for all calls that are
-    made meanwhile; they use the old one as long as it is valid. When no attempt gives one, calls that need it fail with
-    UNAVAILABLE and have not run. If a server refuses a token, the function is asked for another one, and a unary call
-    is made again with that. A call that has an ``authorization`` of its own keeps it.
+    A function is called for the first call, and again `margin_s` before the token expires. Calls that are made
+    meanwhile share the new token, and use the old one as long as it is valid. If there is no token after several
+    attempts, calls fail with UNAVAILABLE and have not run. If a server refuses the token, the function is called again,
+    and unary calls are repeated with the new token. A call that has an ``authorization`` of its own keeps it.
 
     Anyone who can read the connection can use the token: send it over ``tls://``.
 
     Args:
-        token: the token; a `Path` to a file that has it, which is read again when it changes; or a function that gets
-            it, in a thread if it is a plain ``def``. It returns text, or a `Token` to say when that ends.
-        margin_s: how long before its end a token is replaced, but not before half of its time.
+        token: the token; a `Path` to a file that contains it, which is read again when it changes; or a function that
+            returns it, as text or as a `Token` with its lifetime. A plain ``def`` runs in a thread.
+        margin_s: how long before it expires a token is replaced, but never before half of its lifetime.
     """
 
     def __init__(self, token: TokenSource, *, margin_s: float = 60.0) -> None:
@@ -103,7 +105,9 @@ class BearerToken:
             try:
                 result = await handler(self._with_token(call))
                 if call.method.kind.streams_out:
-                    return through(result, lambda items: _Items(items, lambda: self._forget(sent)))
+                    return through(
+                        result, lambda items: WatchedItems(items, functools.partial(self._stream_ended, sent))
+                    )
                 return result
             except RpcError as error:
                 if not _is_refused(error):
@@ -120,7 +124,7 @@ class BearerToken:
         return call if _has_own(call) else call.with_metadata({"authorization": f"Bearer {self._value}"})
 
     async def _see_to_token(self, call: Call) -> None:
-        """Have a token that is valid. Raises RpcError."""
+        """Make sure that the token is valid. Raises RpcError."""
         if self._file is not None:
             self._read(self._file)
             return
@@ -129,11 +133,11 @@ class BearerToken:
         if now >= self._ends_at:
             await self._source.wait(call)
         elif now >= self._renew_at:
-            self._renew_at = now + _REFUSED_S  # when it fails, not every call tries
+            self._renew_at = now + _REFUSED_S  # if that fails, the next attempt has to wait
             self._source.begin()
 
     async def _replace(self, call: Call, refused: str) -> bool:
-        """Get another token than the one that was refused; whether there is one."""
+        """Get another token than the refused one; whether there is one."""
         now = asyncio.get_running_loop().time()
         if self._value == refused and now - self._replaced_at >= _REFUSED_S:
             self._replaced_at = now
@@ -143,13 +147,15 @@ class BearerToken:
             elif self._source is not None:
                 await self._source.wait(call)
         elif self._value == refused and self._source is not None and self._source.is_fetching:
-            await self._source.wait(call)  # for another call that was refused
+            await self._source.wait(call)  # another call that was refused fetches it
         return self._value != refused
 
-    def _forget(self, refused: str) -> None:
-        """Have the next call get another token than the one that was refused."""
+    def _stream_ended(self, sent: str, error: BaseException | None) -> None:
+        """If a stream has failed because the token was refused, let the next call get another one."""
+        if not _is_refused(error):
+            return
         now = asyncio.get_running_loop().time()
-        if self._value == refused and now - self._replaced_at >= _REFUSED_S:
+        if self._value == sent and now - self._replaced_at >= _REFUSED_S:
             self._replaced_at = now
             self._ends_at = -math.inf
             if self._file is not None:
@@ -171,7 +177,7 @@ class BearerToken:
         now = wall_clock()
         ends_at = min(now + token.expires_in_s, _end_of(token.value))
         if ends_at <= now:
-            raise ValueError("the token that came has expired already; do the clocks agree?")
+            raise ValueError("the new token has expired already; do the clocks agree?")
         self._use(token.value, ends_at, now)
 
     def _use(self, value: str, ends_at: float, now: float) -> None:
@@ -202,7 +208,7 @@ def _token_in(data: bytes) -> str:
 
 
 def _end_of(token: str) -> float:
-    """When a JSON Web Token ends, by its own word; infinite for others. It is the server that checks it."""
+    """When a JSON Web Token expires, which is not verified here; `math.inf` for other tokens."""
     parts = token.split(".")
     if len(parts) != 3:
         return math.inf
@@ -213,33 +219,5 @@ def _end_of(token: str) -> float:
         return math.inf
 
 
-def _is_refused(error: RpcError) -> bool:
-    return error.code is Code.UNAUTHENTICATED and error.executed is False
-
-
-class _Items:
-    """The items, or batches, of a reply, whose first one tells whether the server has taken the token."""
-
-    __slots__ = ("_items", "_on_refused")
-
-    def __init__(self, items: Any, on_refused: Callable[[], None]) -> None:
-        self._items = items
-        self._on_refused = on_refused
-
-    @property
-    def cancel_safe(self) -> bool:
-        return is_cancel_safe(self._items)
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Any:
-        try:
-            return await self._items.__anext__()
-        except RpcError as error:
-            if _is_refused(error):
-                self._on_refused()
-            raise
-
-    async def aclose(self) -> None:
-        await self._items.aclose()
+def _is_refused(error: BaseException | None) -> bool:
+    return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED and error.executed is False

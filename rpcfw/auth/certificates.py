@@ -1,4 +1,4 @@
-"""ClientCertificates: services known by the certificates that they show for mutual TLS."""
+"""ClientCertificates: identifies services by their certificates for mutual TLS."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ import ssl
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from rpcfw.argument_checks import check_mapping
 from rpcfw.call import Call
-from rpcfw.mistakes import check_mapping
 from rpcfw.principal import Principal
 
 
 class ClientCertificates:
-    """Knows callers by their certificates, which the server's ``ca`` has signed: see `TlsConfig`.
+    """Identifies callers by their certificates, which the server's ``ca`` must have signed: see `TlsConfig`.
 
         ClientCertificates({"spiffe://shop/cart": ["reader"]})
 
-    The name of a caller is the first of these that its certificate has: a URI, such as a SPIFFE id, a DNS name, the
-    common name of its subject. ``claims`` has all of them: ``uris``, ``dns``, ``common_name`` and ``subject``. A call
-    that has a token as well is made by whom the token names.
+    The caller's name is the first of these in its certificate: a URI, such as a SPIFFE id; a DNS name; the common name
+    of the subject. ``claims`` has all of them, as ``uris``, ``dns``, ``common_name`` and ``subject``. When a call also
+    has a token, the token decides.
 
     Args:
-        roles: of callers, by their names. Others are logged in without a role.
+        roles: by the names of callers. Others have no role.
     """
 
     def __init__(self, roles: Mapping[str, Iterable[str]] | None = None) -> None:
@@ -34,13 +34,15 @@ class ClientCertificates:
             self._roles[name] = frozenset(given)
 
     def __call__(self, call: Call) -> Principal | None:
-        """Whom the certificate of a call's connection names."""
-        certificate = call.exchange.certificate if call.exchange is not None else None
+        """The owner of the certificate of a call's connection."""
+        certificate = call.server_context.certificate if call.server_context is not None else None
         if not certificate or "authorization" in call.metadata:
             return None
         claims = _names_in(certificate)
         name = next(iter([*claims["uris"], *claims["dns"]]), claims["common_name"])
-        if not name or (name == claims["common_name"] and "://" in name):  # a URI only where a URI belongs
+        if not name or (
+            name == claims["common_name"] and "://" in name
+        ):  # a common name must not pass for a URI
             return None
         ends = certificate.get("notAfter")
         expires_at = math.inf if ends is None else float(ssl.cert_time_to_seconds(ends))
@@ -48,7 +50,7 @@ class ClientCertificates:
 
 
 def _names_in(certificate: Mapping[str, Any]) -> dict[str, Any]:
-    """The names in a certificate, as `ssl.SSLSocket.getpeercert` has it."""
+    """The names in a certificate, which has the form of `ssl.SSLSocket.getpeercert`."""
     subject = {name: value for part in certificate.get("subject", ()) for name, value in part}
     alternatives = certificate.get("subjectAltName", ())
     return {

@@ -1,4 +1,4 @@
-"""A small file of secrets or keys that may be replaced while a program runs."""
+"""FollowedFile: a small file of secrets or keys that may change while a program runs."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ logger = logging.getLogger("rpcfw.auth")
 
 T = TypeVar("T")
 _LOOK_S = 1.0
-"""How often it is looked whether a file has changed."""
+"""The least time between two checks whether a file has changed."""
 
 
 class FollowedFile(Generic[T]):
-    """Reads a file, and again when it has changed.
+    """Reads a file, and reads it again when it has changed.
 
     Args:
         path: of the file.
-        parse: makes a value of its bytes. Raises ValueError, whose text must not have what is in the file.
+        parse: converts its bytes to a value. It raises ValueError with a text that does not quote the file.
     """
 
     def __init__(self, path: Path, parse: Callable[[bytes], T]) -> None:
@@ -31,7 +31,7 @@ class FollowedFile(Generic[T]):
         self._looked_at = -1.0
 
     def read(self) -> T:
-        """What it says now. Raises ValueError, naming the file."""
+        """The present value. Raises ValueError that names the file."""
         self._stamp = self._stamped()
         try:
             return self._parse(self.path.read_bytes())
@@ -41,7 +41,7 @@ class FollowedFile(Generic[T]):
             raise ValueError(f"cannot use {self.path}: {error}") from None
 
     def changed(self) -> T | None:
-        """What it says if that is new, else None, also where it cannot be used; then the log tells why, once."""
+        """The value if it has changed, else None. If the new file cannot be used, that is logged once."""
         now = asyncio.get_running_loop().time()
         if 0 <= now - self._looked_at < _LOOK_S:
             return None
@@ -51,11 +51,11 @@ class FollowedFile(Generic[T]):
         try:
             return self.read()
         except ValueError as error:
-            logger.warning("%s; what it said before counts on", error)
+            logger.warning("%s; its earlier content stays in force", error)
             return None
 
     def look_now(self) -> None:
-        """Have `changed` look at the file at once."""
+        """Let the next `changed` check the file, however soon it comes."""
         self._looked_at = -1.0
 
     def _stamped(self) -> tuple[int, ...] | None:

@@ -1,13 +1,12 @@
-"""JwtTokens: users and services known by JSON Web Tokens that an issuer has signed.
+"""JwtTokens: identifies users and services by JSON Web Tokens that an issuer has signed.
 
-PyJWT checks signature, audience and issuer (RFC 7519, RFC 8725). Dates are judged here, by the clock of the loop, since
-a token that was checked once is remembered until it ends.
+PyJWT checks signature, audience and issuer (RFC 7519, RFC 8725). The dates are checked here, since a token that was
+verified is cached until it expires.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
@@ -15,47 +14,47 @@ from typing import Any, Final
 
 import jwt
 
+from rpcfw.argument_checks import check_number
+from rpcfw.auth.credentials import bearer_token, refused, token_hash
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.keys import Key, VerifyingKey, check_algorithms, read_keys
-from rpcfw.auth.login import bearer_token, refused
 from rpcfw.auth.refreshed import Refreshed
 from rpcfw.call import Call
 from rpcfw.clock import wall_clock
 from rpcfw.errors import RpcError
-from rpcfw.mistakes import check_number
 from rpcfw.principal import Principal
 
 KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
-"""Keys, a file that has them, or a function that gets them."""
+"""Keys, a file that contains them, or a function that gets them."""
 
 _MAX_KNOWN: Final = 4096
-"""So many tokens are remembered."""
+"""Number of verified tokens in the cache."""
 _OLD_S: Final = 300.0
-"""Keys from a function are fetched again after this time,"""
+"""Keys from a function are fetched again after this time."""
 _UNKNOWN_S: Final = 10.0
-"""and for a token that names another key, if they are older than this."""
+"""They are also fetched for a token with an unknown key id, but no more often than this."""
 
 
 class JwtTokens:
-    """Knows callers by JSON Web Tokens. Needs ``pip install rpcfw[jwt]``.
+    """Identifies callers by JSON Web Tokens. Needs ``pip install rpcfw[jwt]``.
 
         JwtTokens(Path("jwks.json"), algorithms=["ES256"], issuer="https://login.shop", audience="orders")
 
-    A token must be signed by one of the keys with one of the algorithms, be for the audience, and say when it ends.
+    A token must be signed with one of the keys and algorithms, be made for the audience, and have an expiry date.
 
     Args:
-        keys: public keys as PEM text or a JSON Web Key Set, or a secret; several by their ids as a dict. A `Path` is
-            read again when the file changes. A function is asked every five minutes, and for a key id that is new.
-        algorithms: that are accepted. Those with a secret (HS256 ...) cannot stand beside those with public keys.
-        issuer: who must have issued a token; one or several. None takes any that has the key.
-        audience: whom a token must be for, this service; one or several. None takes only tokens that name nobody.
-        leeway_s: by how much the clocks may differ.
-        name: the claim that names the caller.
-        roles: the claim with the roles, a list or a text with spaces such as that of ``scope``; dots lead into claims,
+        keys: public keys as PEM text or a JSON Web Key Set, or a secret; or a dict of several by their ids. A `Path` is
+            read again when the file changes. A function is called every five minutes, and for an unknown key id.
+        algorithms: the accepted ones. Those with a secret (HS256 ...) cannot be combined with those with public keys.
+        issuer: the accepted issuer, or several. None accepts all that have the key.
+        audience: the name of this service in tokens, or several. None accepts only tokens without an audience.
+        leeway_s: the accepted difference between clocks.
+        name: the claim with the caller's name.
+        roles: the claim with the roles: a list, or text with spaces like that of ``scope``. Dots lead to nested claims,
             as in ``realm_access.roles``.
 
     Raises:
-        ValueError: the keys cannot be used, or the algorithms should not.
+        ValueError: the keys cannot be used, or the algorithms are not safe.
     """
 
     def __init__(  # noqa: PLR0913  # what a token is held against
@@ -90,7 +89,7 @@ class JwtTokens:
             self._keys = read_keys(keys, self._algorithms)
 
     def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:
-        """Whom the token of a call names. Raises RpcError for one that is not valid."""
+        """The caller that a call's token names. Raises RpcError for an invalid token."""
         token = bearer_token(call)
         if token is None or token.count(".") != 2:
             return None
@@ -100,7 +99,7 @@ class JwtTokens:
             return self._check_with_new_keys(call, token)
         if self._source is not None and self._may_ask(_OLD_S):
             self._source.begin()
-        known = self._known.get(_digest(token))
+        known = self._known.get(token_hash(token))
         if known is not None:
             if wall_clock() >= known.expires_at:
                 raise _expired()
@@ -124,13 +123,13 @@ class JwtTokens:
 
     def _use(self, keys: Sequence[VerifyingKey]) -> None:
         self._keys = keys
-        self._known.clear()  # a key that is gone vouches for nobody
+        self._known.clear()  # tokens of a removed key are no longer valid
 
     def _keys_in_file(self, data: bytes) -> Sequence[VerifyingKey]:
         return read_keys(data.removesuffix(b"\n").removesuffix(b"\r"), self._algorithms)
 
     def _may_ask(self, age_s: float) -> bool:
-        """Whether the keys are older than this, and were not asked for just now; if so, they are about to be."""
+        """Whether the keys are older than this, and were not just asked for. If so, the caller must fetch them."""
         now = asyncio.get_running_loop().time()
         may = now - self._fetched_at >= age_s and now - self._asked_at >= _UNKNOWN_S
         if may:
@@ -138,7 +137,7 @@ class JwtTokens:
         return may
 
     def _candidates(self, token: str) -> list[VerifyingKey]:
-        """The keys that a token may be signed with: that of its key id, or those without one."""
+        """The keys that a token may be signed with: the one with its key id, and those without an id."""
         try:
             header = jwt.get_unverified_header(token)
         except jwt.PyJWTError:
@@ -183,7 +182,7 @@ class JwtTokens:
         principal = Principal(name, self._roles_in(claims), claims, ends + self._leeway_s)
         if len(self._known) >= _MAX_KNOWN:
             del self._known[next(iter(self._known))]
-        self._known[_digest(token)] = principal
+        self._known[token_hash(token)] = principal
         return principal
 
     def _roles_in(self, claims: Mapping[str, Any]) -> frozenset[str]:
@@ -209,12 +208,8 @@ def _is_date(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
 
 
-def _digest(token: str) -> bytes:
-    return hashlib.sha256(token.encode()).digest()
-
-
 def _told(error: jwt.PyJWTError) -> str:
-    """What is wrong with a token whose signature is right; its claims are not repeated."""
+    """What is wrong with a correctly signed token. The text does not quote its claims."""
     if isinstance(error, jwt.InvalidAudienceError):
         return "the token is for another service: its audience is not that of this one"
     if isinstance(error, jwt.InvalidIssuerError):

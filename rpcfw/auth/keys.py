@@ -1,6 +1,6 @@
-"""Keys that JSON Web Tokens are checked with: read from PEM, JSON Web Keys or secrets, each bound to its algorithms.
+"""Keys for JSON Web Tokens, read from PEM, JSON Web Keys or secrets.
 
-A key that an algorithm does not fit never meets a token of that algorithm, whatever the token says of itself.
+Each key is only used with the algorithms that fit it, whatever algorithm a token names.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 import jwt
 
 Key = str | bytes | Mapping[str, Any]
-"""The text of a PEM file or of a JSON Web Key Set, a secret, or one of these by key id."""
+"""The text of a PEM file or a JSON Web Key Set, a secret, or a dict of these by key id."""
 
 ASYMMETRIC: Final = frozenset(
     ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "ES256K", "EdDSA"]
@@ -26,12 +26,12 @@ _PEM = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class VerifyingKey:
-    """A key and what it may check.
+    """A key with its algorithms.
 
     Attributes:
-        id: as tokens name it; None where the key has none.
-        key: as PyJWT takes it.
-        algorithms: those that it fits.
+        id: the id in tokens; None if the key has none.
+        key: in the form that PyJWT takes.
+        algorithms: those that fit the key.
     """
 
     id: str | None
@@ -40,7 +40,7 @@ class VerifyingKey:
 
 
 def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
-    """Refuse what no token should be accepted with. Raises ValueError."""
+    """Refuse algorithms that are not safe. Raises ValueError."""
     if isinstance(algorithms, str):
         raise TypeError(f'algorithms={algorithms!r} is one text: write algorithms=["{algorithms}"]')
     chosen = frozenset(algorithms)
@@ -53,7 +53,7 @@ def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
 
 
 def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
-    """The keys that fit one of the algorithms. Raises ValueError without any; its text has nothing of a key."""
+    """The keys that fit one of the algorithms. Raises ValueError if there is none, with a text that quotes no key."""
     found = [*_keys_in(given, algorithms)]
     if not found:
         raise ValueError(
@@ -77,7 +77,7 @@ def _keys_in(given: Key, algorithms: Sequence[str]) -> Iterator[VerifyingKey]:
         try:
             given = json.loads(text)
         except ValueError:
-            raise ValueError("a key set begins as JSON and is none") from None
+            raise ValueError("a key set begins like JSON, but is not valid JSON") from None
         if not isinstance(given, Mapping):
             return
     if isinstance(given.get("keys"), list):
@@ -92,7 +92,7 @@ def _keys_in(given: Key, algorithms: Sequence[str]) -> Iterator[VerifyingKey]:
 
 
 def _bound(name: Any, given: Key, algorithms: Iterable[str]) -> Iterator[VerifyingKey]:
-    """The key with those of the algorithms that it fits; nothing where it fits none."""
+    """The key with the algorithms that fit it; nothing if there are none."""
     loaded: Any = None
     fitting = []
     for algorithm in algorithms:

@@ -1,28 +1,28 @@
-"""Login, the middleware of servers that finds out who calls, and lets in whom the rules of the method allow."""
+"""Login, the middleware of servers that identifies callers, and checks whether they may call the method."""
 
 from __future__ import annotations
 
-import functools
 import json
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
+from rpcfw.argument_checks import check_function, check_instance, check_text
+from rpcfw.auth.credentials import credentials_of, refused
 from rpcfw.auth.rules import AccessRule
-from rpcfw.call import Call, Handler, unpack_metadata
+from rpcfw.call import Call, Handler
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import Marker, MethodSpec, spec_of
-from rpcfw.mistakes import check_function, check_instance, check_text
-from rpcfw.principal import NOBODY, Principal
+from rpcfw.principal import NOBODY, ON_BEHALF_OF, Principal
 
 Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
-"""Finds out who makes a call: a principal, or None where the call has no credentials of this kind.
+"""Identifies the caller: returns a principal, or None if the call has no credentials of this kind.
 
-Raises RpcError, mostly by `refused`, for credentials of its kind that are wrong. The call is over then, whatever other
-credentials it has.
+For wrong credentials it raises an RpcError, usually made by `refused`. Then the call fails, whatever other credentials
+it has.
 """
 
-ON_BEHALF_OF = "on-behalf-of"
-"""The metadata in which a service says for which user it calls."""
+_Roles = tuple[tuple[str, ...], ...]
+_UNKNOWN: Final[_Roles] = (("not looked up yet",),)
 
 
 class Login:
@@ -30,20 +30,20 @@ class Login:
 
         rpcfw.serve(Shop(), middleware=[Login(StaticTokens.of_file("tokens.json"))])
 
-    It refuses unknown callers with UNAUTHENTICATED, and with PERMISSION_DENIED those who lack a role that ``@requires``
-    asks for. rpcfw's own services, which describe the server and say how it does, want a login as well. Give it before
-    all middleware that costs something. At a public method wrong credentials count as none, so that a client whose
-    token has expired can ask for another.
+    Unknown callers are refused with UNAUTHENTICATED, and callers without a role that ``@requires`` names with
+    PERMISSION_DENIED. rpcfw's own services, for reflection and health, need a login as well. Put `Login` before all
+    middleware that does expensive work. For a public method wrong credentials are ignored, so that a client whose token
+    has expired can get a new one.
 
     Args:
-        authenticators: ask in this order who it is; the first that knows says so.
-        rules: for services that cannot be marked: ``{rpcfw.health.Health: public}``.
-        delegates: the role of services that may call on behalf of users, whose names and roles they are trusted to
-            say; see `OnBehalf`. By default nobody may.
+        authenticators: are asked in this order, until one identifies the caller.
+        rules: for services that you cannot decorate: ``{rpcfw.health.Health: public}``.
+        delegates: a role. Services with this role may call on behalf of users, and are trusted to state their names and
+            roles; see `OnBehalf`. By default no service may.
     """
 
     handles: ClassVar[tuple[type[Marker], ...]] = (AccessRule,)
-    """The markers that this middleware sees to."""
+    """The markers that this middleware implements."""
 
     def __init__(
         self,
@@ -52,78 +52,82 @@ class Login:
         delegates: str | None = None,
     ) -> None:
         if not authenticators:
-            raise TypeError(
-                "Login() knows nobody: give it what finds out who calls, such as StaticTokens(...)"
-            )
+            raise TypeError("Login() knows nobody: give it an authenticator, such as StaticTokens(...)")
         for number, authenticator in enumerate(authenticators):
             check_function(authenticator, f"authenticators[{number}]", "a call", "StaticTokens(...)")
         for interface, rule in (rules or {}).items():
             check_instance(rule, f"rules[{interface!r}]", AccessRule, "rpcfw.auth.public")
         if delegates is not None:
             check_text(delegates, "delegates", '"gateway"')
-        self._authenticators = authenticators
-        self._rules = {spec_of(interface).name: (rule,) for interface, rule in (rules or {}).items()}
+        self.authenticators = authenticators
+        self._rules = {spec_of(interface).name: [rule] for interface, rule in (rules or {}).items()}
         self._delegates = delegates
-        self._rules_of: dict[MethodSpec, tuple[AccessRule, ...]] = {}
+        self._roles_of: dict[MethodSpec, _Roles | None] = {}
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler."""
+        admit = self.admit
 
         async def check(call: Call) -> Any:
-            if call.exchange is None:
+            context = call.server_context
+            if context is None:
                 raise RpcError(
                     Code.FAILED_PRECONDITION,
                     "Login is a middleware of servers; a client logs in with middleware=[BearerToken(...)]",
                     executed=False,
                 )
-            call.exchange.principal = await self.admit(call)
+            context.principal = await admit(call)
             return await handler(call)
 
         return check
 
     async def admit(self, call: Call) -> Principal:
-        """Who makes a call. Raises RpcError where they may not; no handler has run then."""
-        rules = self._rules_of.get(call.method)
-        if rules is None:
-            rules = self._rules_of[call.method] = self._find_rules(call.method)
-        if any(rule.is_public for rule in rules):
-            try:
-                return await self._identify(call) or NOBODY
-            except RpcError:
-                return NOBODY
-        principal = await self._identify(call)
-        if not principal:
+        """Identify the caller. Raises RpcError if the call is not allowed."""
+        method = call.method
+        needed = self._roles_of.get(method, _UNKNOWN)
+        if needed is _UNKNOWN:
+            needed = self._roles_of[method] = self._find_roles(method)
+        principal = NOBODY
+        try:
+            for authenticate in self.authenticators:
+                found = authenticate(call)
+                if found is not None and not isinstance(found, Principal):
+                    found = await found
+                if found is not None and found.name:
+                    principal = self._on_behalf(call, found)
+                    break
+        except RpcError:
+            if needed is not None:
+                raise
+        if needed is None:
+            return principal
+        if not principal.name:
             raise refused(
-                "the credentials of this call are not known here"
+                "the credentials of this call are not known here: this server has no such token or user"
                 if "authorization" in call.metadata
                 else "this server wants a login, and the call has no credentials: give the client "
                 "middleware=[rpcfw.auth.BearerToken(...)], or a command --token-file"
             )
-        for rule in rules:
-            if rule.roles and principal.roles.isdisjoint(rule.roles):
-                wanted = " or ".join(map(repr, rule.roles))
+        for roles in needed:
+            if principal.roles.isdisjoint(roles):
+                wanted = " or ".join(map(repr, roles))
                 raise RpcError(
                     Code.PERMISSION_DENIED,
-                    f"{call.method.path} wants the role {wanted}, which {principal.name!r} does not have",
+                    f"{method.path} wants the role {wanted}, which {principal.name!r} does not have",
                     executed=False,
                 )
         return principal
 
-    def _find_rules(self, method: MethodSpec) -> tuple[AccessRule, ...]:
-        own = tuple(marker for marker in method.markers if isinstance(marker, AccessRule))
-        return own or self._rules.get(method.service, ())
-
-    async def _identify(self, call: Call) -> Principal | None:
-        for authenticate in self._authenticators:
-            found = authenticate(call)
-            if found is not None and not isinstance(found, Principal):
-                found = await found
-            if found:
-                return self._on_behalf(call, found)
-        return None
+    def _find_roles(self, method: MethodSpec) -> _Roles | None:
+        """Groups of roles, of which a caller needs one each; None for a public method."""
+        rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]
+        rules = rules or self._rules.get(method.service, [])
+        if any(rule.is_public for rule in rules):
+            return None
+        return tuple(rule.roles for rule in rules if rule.roles)
 
     def _on_behalf(self, call: Call, caller: Principal) -> Principal:
-        stated = _stated_in(call).on_behalf_of
+        stated = credentials_of(call).on_behalf_of
         if stated is None:
             return caller
         if self._delegates is None or self._delegates not in caller.roles:
@@ -145,44 +149,3 @@ class Login:
                 f"the metadata {ON_BEHALF_OF!r} does not name a user; send it by OnBehalf()"
             ) from None
         return Principal(name, frozenset(roles), expires_at=caller.expires_at, actor=caller)
-
-
-def refused(why: str) -> RpcError:
-    """What an authenticator raises for wrong credentials: UNAUTHENTICATED, and no handler has run.
-
-    The text goes to strangers: say neither a token nor what it would take.
-    """
-    return RpcError(Code.UNAUTHENTICATED, why, executed=False)
-
-
-def bearer_token(call: Call) -> str | None:
-    """The token that a call has as ``authorization: Bearer ...``, None without one."""
-    return _stated_in(call).token
-
-
-class _Stated(NamedTuple):
-    """What the metadata of a call say of who makes it."""
-
-    token: str | None
-    on_behalf_of: str | bytes | None
-
-
-_NOTHING: Final = _Stated(None, None)
-_MAX_KEPT_BYTES: Final = 4096
-"""Longer metadata are read for each call: strangers can send any, and are not to fill the memory."""
-
-
-def _stated_in(call: Call) -> _Stated:
-    data = call.metadata_bytes
-    if not data:
-        return _NOTHING
-    return (_stated if len(data) <= _MAX_KEPT_BYTES else _stated.__wrapped__)(data)
-
-
-@functools.lru_cache(maxsize=1024)
-def _stated(metadata_bytes: bytes) -> _Stated:
-    """Read once for the calls of a client, which mostly have the same metadata."""
-    metadata = unpack_metadata(metadata_bytes)
-    authorization = metadata.get("authorization", "")
-    scheme, _, token = authorization.partition(" ") if isinstance(authorization, str) else ("", "", "")
-    return _Stated(token.strip() or None if scheme.lower() == "bearer" else None, metadata.get(ON_BEHALF_OF))

@@ -1,4 +1,4 @@
-"""OnBehalf: a service says for which user it calls another one."""
+"""OnBehalf: a service states for which user it calls another service."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ import json
 from collections.abc import Awaitable
 from typing import Any
 
-from rpcfw.auth.login import ON_BEHALF_OF
 from rpcfw.call import Call, Handler, serving
-from rpcfw.principal import Principal
+from rpcfw.principal import ON_BEHALF_OF, Principal
 
 
 class OnBehalf:
-    """Middleware of a client that a service has: what it calls while it serves a user is called on that user's behalf.
+    """Client middleware for services: calls made while serving a user are made on that user's behalf.
 
         rpcfw.connect(url, middleware=[OnBehalf(), BearerToken(own_token)])
 
-    The service logs in as itself, and sends the user's name and roles beside it. The other side believes that of
-    services with the role ``Login(delegates=...)``, and refuses it from all others; `Principal.actor` is the service
-    there. Calls that serve nobody who is logged in, such as those of timers, are the service's own.
+    The service logs in as itself, and also sends the user's name and roles. The other server accepts them only from
+    services with the role ``Login(delegates=...)``; there `Principal.actor` is the service. Calls made while no user is
+    served, such as those of timers, are the service's own.
     """
 
     def __call__(self, handler: Handler) -> Handler:
@@ -35,10 +34,10 @@ class OnBehalf:
 
 
 def on_behalf_of(user: Principal) -> dict[str, str]:
-    """Metadata for calls in a user's name, where no call is being served that says who that is: in a website, say.
+    """Metadata for calls in a user's name that are not made while serving a call, for example by a website.
 
         rpcfw.with_options(client.stub(Orders), metadata=on_behalf_of(Principal("ada", {"customer"})))
 
-    The other side believes it as it believes `OnBehalf`.
+    They are accepted under the same condition as those of `OnBehalf`.
     """
     return {ON_BEHALF_OF: json.dumps({"name": user.name, "roles": sorted(user.roles)})}

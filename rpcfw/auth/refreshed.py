@@ -1,4 +1,4 @@
-"""What comes from a function that may take a while or fail: tokens and keys. One call of it serves all who wait."""
+"""Refreshed: fetches tokens and keys by a function that may be slow or fail. All calls that wait share one fetch."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
 from rpcfw.call import Call, detached
-from rpcfw.chance import new_rng
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import is_async
+from rpcfw.rng import new_rng
 
 logger = logging.getLogger("rpcfw.auth")
 
 T = TypeVar("T")
 ATTEMPTS: Final = 3
 ATTEMPT_S: Final = 10.0
-"""How long one attempt may take."""
+"""The timeout of one attempt."""
 _FIRST_WAIT_S = 0.2
 _current: ContextVar[Refreshed[Any] | None] = ContextVar("rpcfw_refreshed", default=None)
 
@@ -28,9 +28,9 @@ class Refreshed(Generic[T]):
     """Fetches a value, at most once at a time.
 
     Args:
-        fetch: gives the value. An ``async def`` runs on the loop, a plain ``def`` in a thread.
-        take: is given each value that came.
-        what: it is, for errors.
+        fetch: returns the value. An ``async def`` runs on the loop, a plain ``def`` in a thread.
+        take: called with each value.
+        what: a description of the value for errors.
     """
 
     def __init__(self, fetch: Callable[[], Any], take: Callable[[Any], None], what: str) -> None:
@@ -42,24 +42,24 @@ class Refreshed(Generic[T]):
 
     @property
     def is_fetching_here(self) -> bool:
-        """Whether this code runs on behalf of the fetch itself, which must not wait for its own end."""
+        """Whether this code runs within the fetch itself, which must not wait for itself."""
         return _current.get() is self
 
     @property
     def is_fetching(self) -> bool:
-        """Whether it is being fetched, for calls of this loop."""
+        """Whether a fetch is in progress on this loop."""
         task = self._task
         return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
 
     def begin(self) -> asyncio.Task[BaseException | None]:
-        """Fetch it now, unless that is being done. The task ends with the last error, None for success."""
+        """Start a fetch, unless one is in progress. The task returns the last error, or None for success."""
         if self._task is None or not self.is_fetching:
-            with detached():  # it serves all calls, and none of them gives it a deadline
+            with detached():  # the deadline of the present call does not apply to others
                 self._task = asyncio.get_running_loop().create_task(self._run(), name=f"fetch {self._what}")
         return self._task
 
     async def wait(self, call: Call) -> None:
-        """Fetch it for a call, no longer than its deadline. Raises RpcError where there is nothing to be had."""
+        """Wait for a fetch, until the call's deadline at most. Raises RpcError if it fails."""
         task = self.begin()
         self._waiting += 1
         try:
@@ -67,15 +67,16 @@ class Refreshed(Generic[T]):
                 error = await asyncio.shield(task)
         except TimeoutError:
             raise RpcError(
-                Code.DEADLINE_EXCEEDED, f"{self._what} did not come before the deadline", executed=False
+                Code.DEADLINE_EXCEEDED, f"{self._what} was not fetched before the deadline", executed=False
             ) from None
         finally:
             self._waiting -= 1
             if not self._waiting and not task.done():
-                task.cancel()  # nobody waits for it any more
+                task.cancel()  # no call waits for it any more
         if error is not None:
-            # Its text may tell of credentials, and this error may travel.
-            message = f"{self._what} cannot be had: {ATTEMPTS} attempts failed, the last with {type(error).__name__}"
+            # the text of the error may contain credentials, and this one may be sent to another process
+            failed = f"{ATTEMPTS} attempts failed, the last with {type(error).__name__}"
+            message = f"{self._what} could not be fetched: {failed}"
             raise RpcError(Code.UNAVAILABLE, message, executed=False) from error
 
     async def _run(self) -> BaseException | None:
@@ -88,8 +89,8 @@ class Refreshed(Generic[T]):
                 return None
             except Exception as error:
                 failed = f"attempt {attempt} of {ATTEMPTS} failed with {type(error).__name__}"
-                logger.warning("%s cannot be had: %s", self._what, failed)
-                logger.debug("%s: %s", self._what, failed, exc_info=error)  # its text may tell of credentials
+                logger.warning("%s could not be fetched: %s", self._what, failed)
+                logger.debug("%s: %s", self._what, failed, exc_info=error)  # may contain credentials
                 if attempt == ATTEMPTS:
                     return error
             await asyncio.sleep(wait_s * rng.uniform(0.5, 1.0))

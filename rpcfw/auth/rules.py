@@ -1,4 +1,4 @@
-"""Who may call a method: markers that stand above it, and that `Login` goes by."""
+"""Decorators that say who may call a method. `Login` enforces them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
     """What a caller needs. Write ``@requires(...)`` or ``@public``.
 
     Attributes:
-        roles: any one of these is enough; with none, a login is.
+        roles: any one of these is enough; without roles a login is.
         is_public: no login is needed.
     """
 
@@ -24,12 +24,12 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
 
 
 def requires(*roles: str) -> AccessRule:
-    """Let only those call a method who have one of these roles; without any, everybody who is logged in.
+    """Let only callers with one of these roles call a method; without arguments, all callers that are logged in.
 
         @requires("admin", "support")
         async def refund(self, order_id: int) -> None: ...
 
-    Above a class, below ``@rpcfw.service``, it holds for the methods without a rule. Two of them both have to be met.
+    Above a class, and below ``@rpcfw.service``, it applies to all methods without a rule. Of two rules both apply.
     """
     for role in roles:
         if not isinstance(role, str) or not role:
@@ -38,4 +38,4 @@ def requires(*roles: str) -> AccessRule:
 
 
 public: Final = AccessRule(is_public=True)
-"""Lets everybody call a method, as ``@public``. Who has logged in is known there too."""
+"""Lets everybody call a method: ``@public``. Callers that are logged in are identified there as well."""

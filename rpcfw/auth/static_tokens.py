@@ -1,26 +1,26 @@
-"""StaticTokens: long-lived tokens of services and scripts, known by their hashes."""
+"""StaticTokens: long-lived tokens of services and scripts, which are kept as hashes."""
 
 from __future__ import annotations
 
 import hashlib
-import secrets
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from rpcfw.argument_checks import check_mapping
+from rpcfw.auth.credentials import bearer_token, keyed, token_hash
 from rpcfw.auth.followed_file import FollowedFile
-from rpcfw.auth.login import bearer_token
 from rpcfw.call import Call
-from rpcfw.mistakes import check_mapping
 from rpcfw.principal import Principal
 from rpcfw.text_input import TextError, json_of, text_of
 
 _HASHED = "sha256:"
 _HASH_BYTES = 32
+_EXAMPLE = '{"sha256:...": Principal("deployer", {"admin"})}'
 
 
 def hash_token(token: str) -> str:
-    """A token as `StaticTokens` takes it in its place, so that no configuration has the token itself.
+    """The hash of a token, which `StaticTokens` takes in its place, so that no configuration has the token itself.
 
     Only for tokens that nobody can guess: make them with `secrets.token_urlsafe`.
     """
@@ -28,21 +28,25 @@ def hash_token(token: str) -> str:
 
 
 class StaticTokens:
-    """Knows callers by tokens that were handed to them: whom each belongs to.
+    """Identifies callers by tokens that were issued to them.
 
         StaticTokens({hash_token(token): Principal("deployer", {"admin"})})
 
-    Tokens are kept as hashes. They are looked up by a hash under a key of this process, so that the time it takes says
-    nothing about them.
+    Tokens are kept as hashes, under a key of this process, so that the time of a lookup says nothing about them.
 
     Args:
-        tokens: each one, or what `hash_token` makes of it, with whom it belongs to.
+        tokens: from each token, or its `hash_token`, to its owner.
     """
 
     def __init__(self, tokens: Mapping[str, Principal]) -> None:
-        check_mapping(tokens, "tokens", '{"sha256:...": Principal("deployer")}')
-        self._key = secrets.token_bytes(_HASH_BYTES)
-        self._known = self._hashed(tokens)
+        check_mapping(tokens, "tokens", _EXAMPLE)
+        for principal in tokens.values():
+            if not isinstance(
+                principal, Principal
+            ):  # not shown: it may be a token that changed places with a name
+                kind = type(principal).__name__
+                raise TypeError(f"tokens: a {kind} stands where a Principal belongs: write {_EXAMPLE}")
+        self._known = _by_hash(tokens)
         self._file: FollowedFile[Mapping[str, Principal]] | None = None
 
     @classmethod
@@ -51,28 +55,26 @@ class StaticTokens:
 
             {"sha256:5e88...": {"name": "deployer", "roles": ["admin"]}}
 
-        Raises ValueError for a file that cannot be used. One that breaks later is told in the log, and the last good
-        one counts.
+        Raises ValueError for a file that cannot be used. When a later version cannot be used, that is logged, and the
+        last good one stays in force.
         """
         tokens = cls({})
         tokens._file = FollowedFile(Path(path), _tokens_in)
-        tokens._known = tokens._hashed(tokens._file.read())
+        tokens._known = _by_hash(tokens._file.read())
         return tokens
 
     def __call__(self, call: Call) -> Principal | None:
-        """Whom the token of a call belongs to."""
+        """The owner of a call's token."""
         token = bearer_token(call)
         if token is None:
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
-            self._known = self._hashed(changed)
-        return self._known.get(self._keyed(hashlib.sha256(token.encode()).digest()))
+            self._known = _by_hash(changed)
+        return self._known.get(token_hash(token))
 
-    def _hashed(self, tokens: Mapping[str, Principal]) -> dict[bytes, Principal]:
-        return {self._keyed(_digest(token)): principal for token, principal in tokens.items()}
 
-    def _keyed(self, digest: bytes) -> bytes:
-        return hashlib.blake2b(digest, key=self._key).digest()
+def _by_hash(tokens: Mapping[str, Principal]) -> dict[bytes, Principal]:
+    return {keyed(_digest(token)): principal for token, principal in tokens.items()}
 
 
 def _digest(token: str) -> bytes:

@@ -1,10 +1,10 @@
-"""Client-side balancing: one policy per file."""
+"""Client-side load balancing, one policy per file. No I/O; which nodes may be picked is decided in `rpcfw.cluster`."""
 
 from rpcfw.balancer.consistent_hash import ConsistentHash, IpHash
 from rpcfw.balancer.keys import Key, by_argument, by_metadata
 from rpcfw.balancer.least_in_flight import LeastInFlight
 from rpcfw.balancer.least_loaded import LeastLoaded
-from rpcfw.balancer.policy import Balancer, Node, Timed
+from rpcfw.balancer.policy import Balancer, ClockAware, Node, Timed
 from rpcfw.balancer.power_of_two import PowerOfTwo
 from rpcfw.balancer.round_robin import RoundRobin
 from rpcfw.balancer.shortest_response import ShortestResponse
@@ -14,6 +14,7 @@ from rpcfw.balancer.weighted_random import WeightedRandom
 
 __all__ = [
     "Balancer",
+    "ClockAware",
     "ConsistentHash",
     "IpHash",
     "Key",

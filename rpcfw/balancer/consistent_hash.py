@@ -1,9 +1,10 @@
-"""Consistent hashing: calls with the same key go to the same node, and a node that joins or goes moves only its share.
+"""ConsistentHash: calls with the same key go to the same node, and few keys move when a node joins or leaves.
 
-Rendezvous hashing (Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998) rather than a ring:
-each node gets a score from its address and the key, and the highest wins. Its shares are exact instead of 160 virtual
-nodes' guess, a node that joins takes keys and no other moves, and nothing has to be built but one number per node.
-Bounded loads are from Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018.
+Rendezvous hashing (Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998): each node gets a
+score from its address and the key, and the highest wins. Keys move only to a new node or away from a lost one, never
+between the others. Compared with a ring of virtual nodes, each node gets exactly its share of the keys, and only one
+number per node is stored. Bounded loads are from Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded
+Loads", 2018.
 """
 
 from __future__ import annotations
@@ -14,31 +15,30 @@ import struct
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 
+from rpcfw.argument_checks import check_function, check_number, check_text
 from rpcfw.balancer.policy import Node
 from rpcfw.call import Call, serving
-from rpcfw.chance import new_rng
-from rpcfw.mistakes import check_function, check_number, check_text
+from rpcfw.rng import new_rng
 
 BOUND = 1.25
 FLOOR = 8
-_GENERATION = 4096
+_CALLS_PER_CLEANUP = 4096
 _MAX_TABLES = 8
 _MAX_SEEDS = 1024
 
 
 class ConsistentHash:
-    """The node whose address and the call's key have the highest score; the next highest while that one is overloaded.
+    """Picks the node with the highest score for the call's key, or the next one while that node is overloaded.
 
-    Which node a key belongs to follows from the addresses and registered weights alone: it is the same in every
-    process and does not move while nodes warm up. A node is overloaded when it has more than `bound` times its fair
-    share of this client's calls in progress (fair by present weights, so a node that warms up has less), and at least
-    `floor`. A call without a key goes to the less busy of two nodes by chance.
+    The scores depend only on addresses and registered weights: they are the same in every process, and do not change
+    while nodes warm up. A node is overloaded when it has `floor` or more of this client's calls in progress, and more
+    than `bound` times its fair share by present weight. A call without a key goes to the less busy of two random nodes.
 
     Args:
         key: the key of a call: `by_argument("user_id")`, `by_metadata("tenant")`, or a function of your own.
-        bound: 1 or more; `math.inf` for none: a key then never leaves its node while that is there.
-        floor: so many calls in progress never are an overload, 0 or more.
-        rng: the source of chance for calls without a key.
+        bound: 1 or more. With `math.inf` a key stays with its node as long as that can be reached.
+        floor: a node with fewer calls in progress is never overloaded.
+        rng: source of randomness for calls without a key.
     """
 
     def __init__(
@@ -53,14 +53,16 @@ class ConsistentHash:
         check_number(bound, "bound")
         check_number(floor, "floor")
         if not bound >= 1:
-            raise ValueError(f"bound={bound!r} must be 1 or more: below, calls in progress have no place")
+            raise ValueError(f"bound={bound!r} must be 1 or more: below, no node has room for its share")
         self._key = key
         self._bound = bound
         self._floor = floor if bound != math.inf else math.inf
         self._random = (rng or new_rng()).random
-        self._tables: dict[int, _Table] = {}  # by identity of the sequence, which the table keeps alive
-        self._seeds: dict[Node, bytes] = {}  # so that a sequence made for one call costs little
-        self._left = _GENERATION
+        # by the id of the sequence of nodes, which its table keeps alive
+        self._tables: dict[int, _Table] = {}
+        # kept apart from the tables, since a router may make a new sequence for each call
+        self._seeds: dict[Node, bytes] = {}
+        self._until_cleanup = _CALLS_PER_CLEANUP
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """The node of the call's key."""
@@ -68,21 +70,21 @@ class ConsistentHash:
             return nodes[0]
         key = self._key(call)
         table = self._tables.get(id(nodes)) or self._table(nodes)
-        self._left -= 1
-        if self._left <= 0:  # sequences out of use are forgotten, those in use found again
-            self._left = _GENERATION
+        self._until_cleanup -= 1
+        if self._until_cleanup <= 0:  # forget sequences that are no longer used
+            self._until_cleanup = _CALLS_PER_CLEANUP
             self._tables = {id(nodes): table}
             self._seeds.clear()
         if key is None:
-            return self._one_of(table.nodes)
+            return self._less_busy_of_two(table.nodes)
         scores = table.scores(int.from_bytes(blake2b(key, digest_size=8).digest(), "little"))
         node = table.nodes[scores.index(max(scores))]
         if node.in_flight < self._floor and node.weight > 0:
             return node
-        return self._bounded(table.nodes, scores)
+        return self._best_with_room(table.nodes, scores)
 
-    def _bounded(self, nodes: Sequence[Node], scores: Sequence[float]) -> Node:
-        """The node with the highest score that has room for a call. There always is one, as `bound` is at least 1."""
+    def _best_with_room(self, nodes: Sequence[Node], scores: Sequence[float]) -> Node:
+        """The node with the highest score among those that are not overloaded. There is one, as `bound` >= 1."""
         weights = [node.weight for node in nodes]
         in_flight = [node.in_flight for node in nodes]
         if sum(weights) <= 0:
@@ -96,7 +98,8 @@ class ConsistentHash:
                 return nodes[index]
         return nodes[scores.index(max(scores))]
 
-    def _one_of(self, nodes: Sequence[Node]) -> Node:
+    def _less_busy_of_two(self, nodes: Sequence[Node]) -> Node:
+        """For a call without a key: draw two nodes, and take the one with fewer calls in progress for its weight."""
         count = len(nodes)
         one, other = nodes[int(self._random() * count)], nodes[int(self._random() * count)]
         if one.weight <= 0 and other.weight <= 0:
@@ -116,18 +119,17 @@ class ConsistentHash:
 
 
 class IpHash:
-    """Consistent hashing by the address of the caller, so that all calls made for one caller go to one node.
+    """Consistent hashing by the caller's address, so that all calls made for one caller go to one node.
 
-    The caller is, in this order: whom the metadata ``x-forwarded-for`` names first, that of the call or of the call
-    that this process is serving meanwhile; the peer of the call being served, without its port; and where nothing is
-    being served, this client itself, as `own` or as a name made by chance. What a peer forwards can be made up: give
-    ``forwarded=None`` where peers are not trusted to say for whom they call, or a `bound`.
+    The caller is the first of these that is known: the first address in the metadata ``x-forwarded-for``, of the call
+    or of the call being served; the peer of the call being served, without its port; this client, as `own`. A peer can
+    forward any address: if you do not trust your peers, use ``forwarded=None`` or a `bound`.
 
     Args:
-        own: this client's own address or name, when no call is being served.
-        forwarded: the name of the metadata, or None to look at none.
-        bound: see `ConsistentHash`; none unless given.
-        rng: the source of chance.
+        own: this client's address or name, for calls that are made while none is being served; random by default.
+        forwarded: the name of the metadata, or None to ignore them.
+        bound: see `ConsistentHash`; no bound by default.
+        rng: source of randomness.
     """
 
     def __init__(
@@ -167,17 +169,18 @@ class IpHash:
 
 
 class _Table:
-    """The nodes of one sequence that have a registered weight, and a seed for each of them.
+    """What `ConsistentHash` computes once for a sequence of nodes: a seed, the hash of the address, for each node.
 
-    All seeds stand in one integer, 64 bits of every 128, so that a handful of operations of long arithmetic mix the
-    key into all of them at once: each lane's product fits its 128 bits and the upper half is then masked away. A loop
-    over a hundred nodes would take ten times as long.
+    Nodes with a registered weight of 0 are left out, unless all have 0. The seeds stand side by side in one long
+    integer, each in the lower half of a lane of 128 bits. So a few operations mix the key into all of them: each
+    product fits into its lane, and the upper half is masked off. A loop over a hundred nodes would take ten times as
+    long.
     """
 
     __slots__ = ("_inverse", "_mask", "_ones", "_seeds", "_unpack", "nodes", "source")
 
     def __init__(self, nodes: Sequence[Node], seeds: dict[Node, bytes]) -> None:
-        self.source = nodes
+        self.source = nodes  # so that no other sequence gets its id
         self.nodes = tuple(node for node in nodes if node.endpoint.weight > 0) or tuple(nodes)
         count = len(self.nodes)
         lanes = b"".join([seeds.get(node) or _seed(node, seeds) for node in self.nodes])
@@ -186,13 +189,15 @@ class _Table:
         self._mask = (2**64 - 1) * self._ones
         self._unpack = struct.Struct("<" + "Q8x" * count).unpack
         weights = [node.endpoint.weight for node in self.nodes]
-        # equal weights need no logarithm: the order is that of the mixed seeds themselves
+        # with equal weights the mixed seeds already have the right order, without a logarithm
         self._inverse = [1.0 / weight for weight in weights] if min(weights) != max(weights) else None
 
     def scores(self, key: int) -> Sequence[float]:
-        """One for each node, the highest of which owns the key: u, or -ln(u) / weight turned about, u being uniform.
+        """A score for each node; the highest owns the key. It is ln(u) / weight, with u uniform, or u for equal
+        weights.
 
-        The mixing is that of SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators").
+        The mixing function is that of SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number
+        Generators").
         """
         mask = self._mask
         mixed = self._seeds ^ (key * self._ones)
@@ -208,7 +213,7 @@ class _Table:
 
 
 def _seed(node: Node, seeds: dict[Node, bytes]) -> bytes:
-    """The lane of a node that is not among `seeds` yet."""
+    """The seed of a node, as the bytes of its lane. Adds it to `seeds`."""
     hashed = blake2b(node.endpoint.address.encode(), digest_size=8).digest()
     lane = seeds[node] = hashed + bytes(8)
     return lane

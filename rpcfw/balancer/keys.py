@@ -1,7 +1,4 @@
-"""What a call is keyed by, for whatever sends calls of one key to one place: hashing, sticky and canary routing.
-
-A key is a function from a call to bytes that are the same in every process, or None where the call has none.
-"""
+"""Keys of calls, by which hashing, sticky and canary routing send calls that belong together to the same node."""
 
 from __future__ import annotations
 
@@ -13,18 +10,18 @@ from typing import Any
 
 import msgspec
 
+from rpcfw.argument_checks import check_text
 from rpcfw.call import Call
-from rpcfw.mistakes import check_text
 
 Key = Callable[[Call], bytes | None]
-"""The key of a call, or None when it has none. The same call must give the same key in every process."""
+"""Returns the key of a call, or None without one. It must be the same in every process."""
 
 
 def by_argument(*names: str) -> Key:
     """The value of one argument, or of several together.
 
-    A call whose method lacks one of them, or where one is None, has no key. Raises TypeError, when the key is taken,
-    for a value that cannot be written as JSON, such as a stream.
+    A call has no key if its method lacks one of them, or if one is None. A value that cannot be written as JSON, such
+    as a stream, raises TypeError when the call is made.
     """
     if not names:
         raise ValueError("by_argument() needs the name of at least one argument")

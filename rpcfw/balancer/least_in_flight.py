@@ -1,23 +1,23 @@
-"""Least in flight: the node with the fewest calls in progress for its weight. Known as least connections."""
+"""LeastInFlight: the node with the fewest calls in progress for its weight. Also known as least connections."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Sequence
 
-from rpcfw.balancer.policy import Node
+from rpcfw.balancer.policy import Node, pick_weighted
 from rpcfw.call import Call
-from rpcfw.chance import new_rng
+from rpcfw.rng import new_rng
 
 
 class LeastInFlight:
     """The node with the fewest calls in progress from this client, divided by its weight.
 
-    Among equals by chance, in proportion to their weights, so that an idle fleet too is used as its weights say.
-    Looks at every node; for fleets of hundreds `PowerOfTwo` costs less. Remembers nothing.
+    Picks at random among equals, in proportion to their weights. Looks at every node; with hundreds of nodes
+    `PowerOfTwo` is cheaper. Keeps no state.
 
     Args:
-        rng: the source of chance.
+        rng: source of randomness.
     """
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
@@ -27,26 +27,18 @@ class LeastInFlight:
         """The least busy node."""
         least = float("inf")
         equals: list[Node] = []
-        weights: list[float] = []
         for node in nodes:
             weight = node.weight
             if weight <= 0:
                 continue
             load = node.in_flight / weight
             if load < least:
-                least, equals, weights = load, [node], [weight]
+                least, equals = load, [node]
             elif load == least:
                 equals.append(node)
-                weights.append(weight)
         if len(equals) == 1:
             return equals[0]
-        if not equals:  # all weights are 0: they say nothing
+        if not equals:  # all weights are 0, and are ignored
             fewest = min(node.in_flight for node in nodes)
             equals = [node for node in nodes if node.in_flight == fewest]
-            return equals[int(self._random() * len(equals))]
-        rest = self._random() * sum(weights)
-        for node, weight in zip(equals, weights, strict=True):
-            rest -= weight
-            if rest < 0:
-                return node
-        return equals[-1]
+        return pick_weighted(equals, self._random)

@@ -1,8 +1,8 @@
-"""Least loaded: of two nodes drawn by chance the one whose server says that it has less to do.
+"""LeastLoaded: of two random nodes, the one whose server reports less load.
 
-The load is what the server's last heartbeat told: handlers running for all of its clients, and how late its event loop
-runs, which no client can see from its own calls. Two choices instead of the single best, since heartbeats are seconds
-old and every client reads the same (Mitzenmacher, "How Useful Is Old Information?", 2000).
+The load comes with the server's heartbeats: handlers running for all clients, and the lag of the event loop, which no
+client can see from its own calls. Heartbeats are seconds old and all clients get the same ones, so the single best node
+would be flooded (Mitzenmacher, "How Useful Is Old Information?", 2000).
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ import math
 import random
 from collections.abc import Sequence
 
+from rpcfw.argument_checks import check_number
 from rpcfw.balancer.policy import Node
 from rpcfw.call import Call
-from rpcfw.chance import new_rng
-from rpcfw.mistakes import check_number
+from rpcfw.rng import new_rng
 
 LAG_S = 0.01
 
 
 class LeastLoaded:
-    """Of two nodes by chance, the one with the lower (running + own calls in progress + 1) x (1 + lag) / weight.
+    """Picks the node with the lower (running + own calls in progress + 1) x (1 + lag / `lag_s`) / weight.
 
-    While one of the two has not reported yet, only this client's own calls in progress are compared. A node of weight
-    0 gets none. Remembers nothing.
+    Until both have reported, only this client's calls in progress are compared. A node of weight 0 gets no calls. Keeps
+    no state.
 
     Args:
-        rng: the source of chance.
-        lag_s: an event loop that runs so late counts as one with twice as much to do, in seconds, more than 0.
+        rng: source of randomness.
+        lag_s: the lag of an event loop that doubles its load, in seconds, more than 0.
     """
 
     def __init__(self, *, rng: random.Random | None = None, lag_s: float = LAG_S) -> None:
@@ -67,4 +67,4 @@ class LeastLoaded:
 
     def _load(self, running: float, lag_s: float, in_flight: int) -> float:
         load = (running + in_flight + 1) * (1.0 + lag_s / self._lag_s)
-        return load if load >= 0 else math.inf  # what a peer says may be nonsense
+        return load if load >= 0 else math.inf  # a peer may report anything

@@ -1,8 +1,11 @@
-"""What a balancing policy is: it picks one of the nodes for a call."""
+"""The protocols of load balancing: a policy picks one of the nodes for a call."""
 
 from __future__ import annotations
 
+import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 from typing import Protocol, runtime_checkable
 
 from rpcfw.balancer.statistics import Statistics
@@ -11,10 +14,10 @@ from rpcfw.endpoint import Endpoint
 
 
 class Node(Protocol):
-    """One endpoint as a balancer or a router sees it. The same object for as long as the endpoint is known.
+    """One endpoint as balancers and routers see it. It is the same object for as long as the endpoint is known.
 
-    Nodes are equal by identity, and can be keys. Changed labels, versions and registered weights come with a new
-    sequence of nodes.
+    Nodes compare by identity, and can be keys of a dict. When labels, versions or registered weights change, balancers
+    get a new sequence of nodes.
     """
 
     @property
@@ -24,22 +27,22 @@ class Node(Protocol):
 
     @property
     def version(self) -> str:
-        """Of the service it offers, as the registry says; empty where none does."""
+        """The version of its service by the registry; empty if unknown."""
         ...
 
     @property
     def labels(self) -> Mapping[str, str]:
-        """Zone, tag and whatever else was registered."""
+        """What was registered with it, such as zone and tag."""
         ...
 
     @property
     def weight(self) -> float:
-        """Its share of calls now, beside those of the others: what was registered, less while it warms up. 0: none."""
+        """Its relative share of calls: the registered weight, less while it warms up. With 0 it gets none."""
         ...
 
     @property
     def available(self) -> bool:
-        """Whether a call is worth trying: connected, or not known to be out of reach."""
+        """Whether it is connected, or not known to be unreachable."""
         ...
 
     @property
@@ -49,35 +52,56 @@ class Node(Protocol):
 
     @property
     def statistics(self) -> Statistics:
-        """How its calls went lately."""
+        """Latencies and failures of its recent calls."""
         ...
 
     @property
     def reported(self) -> Mapping[str, float]:
-        """What its last heartbeat said: ``running`` handlers, ``lag_s`` of its event loop; empty before the first."""
+        """Figures of its last heartbeat: ``running`` handlers, ``lag_s`` of its event loop; empty before the first."""
         ...
 
     @property
     def handler(self) -> Handler:
-        """Where its calls go."""
+        """Makes its calls."""
         ...
 
 
 class Balancer(Protocol):
-    """Picks a node for each call. One object serves one client and all services it calls."""
+    """Picks a node for each call. One object serves one client, for all services that it calls."""
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """One of `nodes`, which is never empty. All of them are worth trying.
+        """One of `nodes`, which is never empty.
 
-        The sequence is the same object as long as nothing has changed, so a policy may keep what it derives from it.
+        The sequence is the same object until something changes, so a policy may cache what it derives from it.
         """
         ...
 
 
 @runtime_checkable
-class Timed(Protocol):
-    """A policy that needs the time. Asking which loop runs costs more than a pick, so it is given that loop's clock."""
+class ClockAware(Protocol):
+    """A policy that needs the time. It gets the loop's clock, since finding the running loop costs more than a pick."""
 
     def use_clock(self, clock: Callable[[], float]) -> None:
-        """Calls are made on the loop with this clock, seconds; told again when it becomes another."""
+        """Use this clock, which returns seconds. Called again when the client runs on another loop."""
         ...
+
+
+Timed = ClockAware  # the older name
+
+
+UNKNOWN_S = 1e6
+"""The assumed latency of a node that has never answered: higher than any other."""
+
+
+def loop_time() -> float:
+    """The running loop's time: the clock of policies that were given none."""
+    return asyncio.get_running_loop().time()
+
+
+def pick_weighted(nodes: Sequence[Node], random: Callable[[], float]) -> Node:
+    """A random node, in proportion to the weights; all are equal when all weights are 0."""
+    bounds = list(accumulate([node.weight for node in nodes]))
+    if bounds[-1] <= 0:
+        return nodes[int(random() * len(nodes))]
+    # below the total even after rounding, since random() is at most 1 - 2**-53
+    return nodes[bisect_right(bounds, random() * bounds[-1])]

@@ -1,53 +1,51 @@
-"""Power of two choices: of two nodes drawn by chance the one that is likely to answer sooner.
+"""PowerOfTwo: of two random nodes, the one that is likely to answer sooner.
 
-Two choices are nearly as good as looking at all, without the herds that follow the single best (Mitzenmacher, "The
-Power of Two Choices in Randomized Load Balancing", 2001). The load is Finagle's peak EWMA latency times calls in
-progress; picking a node again that was left out for 3 s is from go-kratos' selector/p2c.
+Two choices are nearly as good as comparing all nodes, and clients do not all run to the single best one (Mitzenmacher,
+"The Power of Two Choices in Randomized Load Balancing", 2001). The load is Finagle's peak EWMA latency times calls in
+progress. Picking a node again that got no call for 3 s is from go-kratos' selector/p2c.
 """
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import math
 import random
 from collections.abc import Callable, Sequence
 
-from rpcfw.balancer.policy import Node
+from rpcfw.argument_checks import check_number
+from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time
 from rpcfw.balancer.statistics import Statistics
 from rpcfw.call import Call
-from rpcfw.chance import new_rng
-from rpcfw.mistakes import check_number
+from rpcfw.core import better_of
+from rpcfw.rng import new_rng
 
 FORCE_S = 3.0
-_UNKNOWN_S = 1e6
-"""Stands for the latency of a node that has calls in progress and has never answered: worse than any other."""
 _MAX_DOUBLINGS = 10
 _FEW = 16
-"""Of up to so many nodes all pairs are kept at hand, which saves working two of them out for each call."""
+"""For up to this number of nodes all pairs are stored, so that a call only draws one of them."""
 _PATIENCE = 64
-"""So many picks went by the pairs at hand before others take their place: to make them costs that many draws."""
+"""Picks before the stored pairs are replaced by those of other nodes, since making them costs as much."""
 _BITS = 15
 _LOW = (1 << _BITS) - 1
 """Bits drawn for a choice: cheaper than a float, and as good up to 1,000 nodes or pairs."""
 _SAME_S = 0.005
-"""Latencies seen so close to each other are compared as they are: they have faded by less than a hundredth."""
+"""Latencies measured this close to each other are compared without decay, which is below a hundredth."""
 _Pair = tuple[Node, Node, Statistics, Statistics]
 
 
 class PowerOfTwo:
-    """Of two nodes by chance, the one with the lower latency x (calls in progress + 1) / weight.
+    """Picks the node with the lower latency x (calls in progress + 1) / weight.
 
-    The latency rises at once and falls slowly, so a node that stalls loses its calls within one answer; and where no
-    answer comes at all, it rises with the time since the node was tried last. Each failure since its last success
-    doubles a node's load, up to 1,024 times: failing fast does not attract calls. A node that has never answered is
-    given one call at once, and no second one while others answer. A node of which nothing was heard for `force_s`
-    seconds is picked the next time it is drawn, once in that time, so that it can show that it has recovered.
+    The latency rises at once and falls slowly, so a node that becomes slow loses its calls after one answer. When no
+    answer comes, it rises with the time since the node was last picked. Each failure since the last success doubles the
+    load, up to 1,024 times, so that failing fast does not attract calls. A node that has never answered gets one call
+    at once, and no second one while others answer. A node that got no call for `force_s` seconds is picked the next
+    time it is drawn, so that it can show that it has recovered.
 
     Args:
-        rng: the source of chance.
-        force_s: how long a node is left out at most, as long as it is drawn; more than 0, `math.inf` for ever.
-        clock: seconds, never going back; the running loop's unless given.
+        rng: source of randomness.
+        force_s: the longest time without a call for a node that is drawn; more than 0, `math.inf` for no limit.
+        clock: returns seconds, and never goes back; by default the running loop's.
     """
 
     def __init__(
@@ -63,39 +61,29 @@ class PowerOfTwo:
         self._bits = (rng or new_rng()).getrandbits
         self._force_s = force_s
         self._own_clock = clock is not None
-        self._clock = clock or _loop_time
+        self._clock = clock or loop_time
         self._nodes: Sequence[Node] = ()
         self._pairs: Sequence[_Pair] = ()  # of these
         self._other: Sequence[Node] = ()  # what was picked from last beside them
         self._misses = 0
 
     def use_clock(self, clock: Callable[[], float]) -> None:
-        """Read the time here from now on, unless a clock was given; see `Timed`."""
+        """Use this clock, unless one was given to the constructor; see `ClockAware`."""
         if not self._own_clock:
             self._clock = clock
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """The better one of two."""
         pairs = self._pairs if nodes is self._nodes else self._pairs_of(nodes)
-        better, worse, one, two = (
-            pairs[self._bits(_BITS) * len(pairs) >> _BITS] if pairs else self._draw(nodes)
-        )
-        load, other = one.peak_s, two.peak_s
-        if (
-            load
-            and other
-            and better.weight == worse.weight > 0
-            and not one.consecutive_failures
-            and not two.consecutive_failures
-            and -_SAME_S < two.seen_at - one.seen_at < _SAME_S
-        ):  # so it mostly is while there are many calls: what both have alike makes no difference, none was left out
-            return worse if other * (two.in_flight + 1) < load * (one.in_flight + 1) else better
-        return self._compare(nodes, call, better, worse)
+        bits = self._bits  # a function of the object's, which Python calls sooner so
+        pair = pairs[bits(_BITS) * len(pairs) >> _BITS] if pairs else self._draw(nodes)
+        better: Node | None = better_of(pair, _SAME_S)
+        return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """All pairs of a few nodes, both ways round, once these come again and again; else none.
+        """All ordered pairs of a few nodes, once the same nodes have been given several times in a row; else none.
 
-        What is left of the nodes for one call is a sequence of its own, and services may be called in turn.
+        Calls that may use only some nodes come with other sequences, and so do calls of other services.
         """
         self._misses += 1
         if nodes is not self._other:
@@ -114,19 +102,19 @@ class PowerOfTwo:
         """Two of any number of nodes."""
         count, drawn = len(nodes), self._bits(2 * _BITS)
         first = (drawn >> _BITS) * count >> _BITS
-        # one of the others, counted on from there; below the first index from the end, as Python counts
+        # one of the other nodes; a negative index counts from the end
         second = first - 1 - ((drawn & _LOW) * (count - 1) >> _BITS)
         one, two = nodes[first], nodes[second]
         return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, better: Node, worse: Node) -> Node:
-        """The better one of these, or the worse one where it was left out for long."""
+        """The better one of these, or the worse one if it got no call for a long time."""
         now = self._clock()
         load, other = _load(better, now), _load(worse, now)
         if other < load:
             better, worse, load, other = worse, better, other, load
         one, two = better.statistics, worse.statistics
-        if other == math.inf:  # of weight 0: never forced
+        if other == math.inf:  # weight 0: it gets no calls
             if load == math.inf:
                 return self._pick_weighted(nodes, call, better)
         elif max(two.picked_at, two.seen_at) + self._force_s <= now:
@@ -147,12 +135,8 @@ def _load(node: Node, now: float) -> float:
     load = (in_flight + 1) << min(statistics.consecutive_failures, _MAX_DOUBLINGS)
     latency_s = statistics.latency_s(now)
     if in_flight and latency_s and statistics.picked_at > statistics.seen_at:
-        # it was tried, and nothing has ended since: only an answer can make it look quicker
+        # it got a call, and none has ended since: only an answer can lower its latency
         latency_s = max(statistics.peak_s, now - statistics.picked_at)
     if latency_s:
         return latency_s * load / weight
-    return 0.0 if load == 1 else _UNKNOWN_S * load / weight
-
-
-def _loop_time() -> float:
-    return asyncio.get_running_loop().time()
+    return 0.0 if load == 1 else UNKNOWN_S * load / weight

@@ -1,7 +1,7 @@
-"""Round robin: the nodes in turn, those out of reach passed over.
+"""RoundRobin: the available nodes in turn.
 
-The next node is the one that has had the fewest turns. While the same nodes are offered, that is the next position in a
-list. A call that is made again, or that a router narrows, is offered fewer nodes, where a position means another node.
+The next node is the one with the fewest turns so far. While calls come with the same nodes, that is simply the next
+position in a list. Retries and routers leave some nodes out, so positions would mean other nodes there.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from rpcfw.call import Call
 
 _MAX_SERVICES = 1024
 _PATIENCE = 8
-"""After this many picks from the same nodes, positions take the place of counting, and other nodes are forgotten."""
+"""Picks from the same nodes before positions are used instead of counts, and other nodes are forgotten."""
 _ARREARS = 4
-"""A node that is offered rarely makes up for this many turns at the most."""
+"""The most turns that a node can catch up on after it was left out."""
 
 
 class RoundRobin:
-    """Each node in turn. With no node available, still the next one, so that a call can find it recovered.
+    """Picks each node in turn. When none is available it still picks the next, which may have recovered.
 
-    Nodes get equal shares also where some calls are offered only some of them, as after a refusal. Each service has
-    turns of its own: otherwise two services that are always called one after the other would share out an even number
-    of nodes between them. Of weights only 0 counts: such a node is passed over.
+    Nodes get equal shares even if some calls may use only some of them, as after a refusal. Turns are counted for each
+    service: otherwise two services that are always called one after the other would each use only every second node.
+    Weights do not matter, except that a node of weight 0 gets no calls.
     """
 
     def __init__(self) -> None:
-        self._services: dict[str, _Turns] = {}
+        self._services: dict[str, _Rotation] = {}
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """The next node in turn that is available."""
@@ -35,7 +35,7 @@ class RoundRobin:
         if turns is None:
             if len(self._services) >= _MAX_SERVICES:
                 self._services.clear()
-            turns = self._services[call.method.service] = _Turns()
+            turns = self._services[call.method.service] = _Rotation()
         if nodes is turns.nodes:
             position = turns.position
             node = turns.order[position]
@@ -46,14 +46,14 @@ class RoundRobin:
         return turns.pick(nodes)
 
 
-class _Turns:
-    """How many turns each node has had, for one service.
+class _Rotation:
+    """The turns of each node, for one service.
 
     Attributes:
-        nodes: the sequence that has been offered time and again; empty after any other one.
+        nodes: the sequence that was given several times in a row; empty after any other one.
         order: the same nodes, in the order of their turns.
-        position: of the next one in there, counted from its end: so it is 0 when all have had their turn.
-        rounds: how often all of them have had their turn since.
+        position: of the next node, counted from the end, so that 0 ends the round.
+        rounds: number of complete rounds.
     """
 
     __slots__ = ("_counts", "_offered", "_times", "nodes", "order", "position", "rounds")
@@ -64,15 +64,15 @@ class _Turns:
         self.position = self.rounds = 0
         self._counts: dict[Node, int] = {}
         self._offered: Sequence[Node] = ()
-        self._times = 0  # how often in a row
+        self._times = 0  # in a row
 
     def begin_round(self) -> int:
-        """All nodes have had their turn: the position of the first."""
+        """Begin a new round; returns the position of the first node."""
         self.rounds += 1
         return -len(self.order)
 
     def pass_over(self) -> Node:
-        """The next node by position that is available; where none is, the one whose turn it is."""
+        """The next available node by position; without any, the one with the fewest turns."""
         for _ in self.order:
             node = self.order[self.position]
             self.position = self.position + 1 or self.begin_round()
@@ -81,7 +81,7 @@ class _Turns:
         return self.pick(self.nodes)
 
     def pick(self, nodes: Sequence[Node]) -> Node:
-        """The node with the fewest turns of those available; a look at every node."""
+        """The available node with the fewest turns. Looks at every node."""
         self._settle()
         counts = self._counts
         had = [counts.get(node, -1) for node in nodes]
@@ -106,7 +106,7 @@ class _Turns:
         return picked
 
     def _settle(self) -> None:
-        """Count the turns that were given by position."""
+        """Turn positions back into counts."""
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):

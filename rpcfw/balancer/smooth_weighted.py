@@ -1,7 +1,7 @@
-"""Smooth weighted round robin: turns in proportion to weights, those of a heavy node spread out between the others'.
+"""SmoothWeighted: round robin by weight, which spreads out the turns of a heavy node.
 
-nginx's algorithm (ngx_http_upstream_round_robin.c, 2012): before each pick every node gains credit in the amount of its
-weight; the one with the most credit is picked, and pays the sum of all weights.
+nginx's algorithm (ngx_http_upstream_round_robin.c, 2012): before each pick every node gains its weight as credit. The
+node with the most credit is picked, and pays the sum of all weights.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from rpcfw.balancer.policy import Node
 from rpcfw.call import Call
 
 GENERATION = 1024
-"""After so many picks, the credit of nodes that were not seen in this and the previous generation is forgotten."""
+"""Number of picks in a generation. Nodes that were not given for two generations lose their credit."""
 _MAX_SERVICES = 1024
 
 
 class SmoothWeighted:
     """Weighted turns without bursts: weights 5, 1, 1 give a a b a c a a.
 
-    Each service has turns of its own. Weights are read at each pick, so a growing weight takes effect at once. A node
-    that is left out for a while (it was tried already, a router left it out) keeps its credit. Looks at every node.
+    Turns are counted for each service. Weights are read at each pick, so a changed one takes effect at once. A node
+    that a router or a retry leaves out keeps its credit. Looks at every node.
     """
 
     def __init__(self) -> None:
-        self._services: dict[str, _Turns] = {}
+        self._services: dict[str, _Credits] = {}
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """The node whose turn it is."""
@@ -33,12 +33,12 @@ class SmoothWeighted:
         if turns is None:
             if len(self._services) >= _MAX_SERVICES:
                 self._services.clear()
-            turns = self._services[call.method.service] = _Turns()
+            turns = self._services[call.method.service] = _Credits()
         return turns.pick(nodes)
 
 
 class _Credit:
-    """What one node has gained and not yet paid."""
+    """The credit of one node."""
 
     __slots__ = ("amount",)
 
@@ -46,8 +46,8 @@ class _Credit:
         self.amount = 0.0
 
 
-class _Turns:
-    """The turns of one service. Nodes are forgotten by generations: what two of them have not seen is gone."""
+class _Credits:
+    """The turns of one service."""
 
     __slots__ = ("_credits", "_left", "_nodes", "_older", "_recent", "_rotation")
 
@@ -74,7 +74,7 @@ class _Turns:
                 credit.amount = amount = credit.amount + weight
                 if amount > most:
                     most, chosen, payer = amount, node, credit
-        if chosen is None or payer is None:  # all weights are 0: they say nothing
+        if chosen is None or payer is None:  # all weights are 0, and are ignored
             self._rotation += 1
             return nodes[self._rotation % len(nodes)]
         payer.amount -= total

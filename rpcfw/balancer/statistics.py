@@ -1,50 +1,45 @@
-"""How the calls of one node, or of one method, went lately: a latency that rises at once and falls slowly, and counts.
+"""Statistics: successes, failures and latency of the recent calls of one node.
 
-No clock: the time is passed in, and never goes back. The latency is Finagle's peak EWMA (its PeakEwma load balancer): a
-call that was slower than the average becomes the average, a faster one pulls it down over `decay_s`.
+No clock: the time is passed in, and never goes back. The latency is Finagle's peak EWMA (its PeakEwma load balancer):
+it rises to that of a slower call at once, and falls with faster ones over `decay_s`.
 """
 
 from __future__ import annotations
 
 import math
+from typing import Any
+
+from rpcfw.core import NodeLoad, plain
 
 DECAY_S = 1.0
 _exp = math.exp
 BUCKETS = 10
 
 
-class Statistics:
+class Statistics(NodeLoad):
     """Counts of the last `window_s` seconds in `BUCKETS` parts, and the latency.
 
     Attributes:
         in_flight: calls in progress.
         consecutive_failures: since the last success.
-        successes: in all,
-        failures: in all.
-        total_s: how long the successes took, together.
-        peak_s: the peak EWMA as it was at `seen_at`; 0 before the first call.
-        seen_at: when a call ended last; minus infinity before that.
-        decay_s: it falls to `1 / e` in that time.
-        picked_at: when a balancer to which that matters picked the node last; minus infinity before that.
+        successes: total number.
+        failures: total number.
+        total_s: total duration of the successes.
+        peak_s: the peak EWMA at `seen_at`; 0 before the first call.
+        seen_at: when the last call ended; minus infinity before the first.
+        decay_s: the time in which the latency falls to `1 / e`.
+        picked_at: when `PowerOfTwo` last picked the node; minus infinity before the first time.
     """
 
     __slots__ = (
         "_bucket",
-        "_bucket_ends",
         "_bucket_s",
         "_buckets",
         "_failures_before",
         "_successes_before",
         "_total_before_s",
-        "consecutive_failures",
-        "decay_s",
         "failures",
-        "in_flight",
-        "peak_s",
         "picked_at",
-        "seen_at",
-        "successes",
-        "total_s",
     )
 
     def __init__(self, *, window_s: float = 30.0, decay_s: float = DECAY_S) -> None:
@@ -56,12 +51,18 @@ class Statistics:
         self.total_s = 0.0
         self.decay_s = decay_s
         self._bucket_s = window_s / BUCKETS
-        # those that are over: number, successes, failures, sum of the successes' latencies; the newest last
+        # complete ones, the newest last: number, successes, failures, total duration of the successes
         self._buckets: list[tuple[int, int, int, float]] = []
         self.forget()
 
+    def __getstate__(self) -> tuple[Any, dict[str, Any]]:
+        """For copies: Python does not find the fields of a type that is written in C."""
+        classes = (*type(self).__mro__, plain.NodeLoad)
+        names = [name for each in classes for name in vars(each).get("__slots__", ()) if hasattr(self, name)]
+        return getattr(self, "__dict__", None), {name: getattr(self, name) for name in names}
+
     def succeeded(self, now: float, latency_s: float) -> None:
-        """A call ended well, or with an error that says nothing against the node."""
+        """A call has succeeded, or failed with an error that is not the node's fault."""
         if now >= self._bucket_ends:
             self._turn(now)
         self.successes += 1
@@ -70,12 +71,12 @@ class Statistics:
         known_s, seen_at = self.peak_s, self.seen_at
         if latency_s >= known_s:
             self.peak_s = latency_s
-        elif now != seen_at:  # a loop's clock may stand for many calls
+        elif now != seen_at:  # several calls may end at the same time of the loop
             self.peak_s = latency_s + (known_s - latency_s) * _exp((seen_at - now) / self.decay_s)
         self.seen_at = now
 
     def failed(self, now: float, latency_s: float) -> None:
-        """A call ended in a way that speaks against the node. Failing quickly does not make its latency better."""
+        """A call has failed, and it is the node's fault. Failing quickly does not lower its latency."""
         if now >= self._bucket_ends:
             self._turn(now)
         self.failures += 1
@@ -84,7 +85,7 @@ class Statistics:
         self.seen_at = now
 
     def latency_s(self, now: float) -> float:
-        """The peak EWMA, which fades while nothing is observed; 0 before the first call."""
+        """The peak EWMA, which falls while no calls end; 0 before the first call."""
         if self.peak_s == 0.0:
             return 0.0
         return self.peak_s * _exp((self.seen_at - now) / self.decay_s)
@@ -101,14 +102,14 @@ class Statistics:
         return successes, failures, total_s / successes if successes else 0.0
 
     def forget(self) -> None:
-        """Begin anew, as after a restart; calls in progress still count."""
+        """Begin anew, as after a restart. Calls in progress still count."""
         self.consecutive_failures = 0
         self.peak_s, self.seen_at = 0.0, -math.inf
         self._buckets.clear()
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:
-        """The bucket in use: what came since it began."""
+        """The present bucket, which is not complete."""
         good, bad = self.successes - self._successes_before, self.failures - self._failures_before
         return self._bucket, good, bad, self.total_s - self._total_before_s
 

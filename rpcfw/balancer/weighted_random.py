@@ -1,31 +1,25 @@
-"""Weighted random: each node by chance, in proportion to its weight."""
+"""WeightedRandom: a random node, in proportion to the weights."""
 
 from __future__ import annotations
 
 import random
-from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import accumulate
 
-from rpcfw.balancer.policy import Node
+from rpcfw.balancer.policy import Node, pick_weighted
 from rpcfw.call import Call
-from rpcfw.chance import new_rng
+from rpcfw.rng import new_rng
 
 
 class WeightedRandom:
-    """Each node by chance, in proportion to its weight; evenly when all weights are 0. Remembers nothing.
+    """Picks a random node, in proportion to the weights; all are equal when all weights are 0. Keeps no state.
 
     Args:
-        rng: the source of chance.
+        rng: source of randomness.
     """
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
         self._random = (rng or new_rng()).random
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """One of the nodes by chance. Weights are read each time, for those of nodes that warm up grow."""
-        bounds = list(accumulate([node.weight for node in nodes]))
-        if bounds[-1] <= 0:
-            return nodes[int(self._random() * len(nodes))]
-        # below the total even after rounding, since chance is at most 1 - 2**-53
-        return nodes[bisect_right(bounds, self._random() * bounds[-1])]
+        """A random node. Weights are read each time, since they grow while nodes warm up."""
+        return pick_weighted(nodes, self._random)

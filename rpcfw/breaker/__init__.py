@@ -1,17 +1,26 @@
-"""Circuit breakers: one policy per file. No I/O, no clock."""
+"""Circuit breakers, one policy per file. No I/O, no clock; `rpcfw.cluster` has one for each node or method."""
 
-from rpcfw.breaker.adaptive import Adaptive
+from rpcfw.breaker.adaptive_throttle import Adaptive, AdaptiveThrottle
 from rpcfw.breaker.circuit import Recovery
 from rpcfw.breaker.consecutive_failures import ConsecutiveFailures
-from rpcfw.breaker.failure import FAILURE_CODES, Judge, failure_codes, is_failure, is_failure_or_overload
+from rpcfw.breaker.failure import (
+    FAILURE_CODES,
+    FailureClassifier,
+    Judge,
+    failure_codes,
+    is_failure,
+    is_failure_or_overload,
+)
 from rpcfw.breaker.failure_ratio import FailureRatio
 from rpcfw.breaker.policy import Breaker, Listener, State
 
 __all__ = [
     "FAILURE_CODES",
     "Adaptive",
+    "AdaptiveThrottle",
     "Breaker",
     "ConsecutiveFailures",
+    "FailureClassifier",
     "FailureRatio",
     "Judge",
     "Listener",

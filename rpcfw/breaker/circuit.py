@@ -1,8 +1,7 @@
-"""What breakers do once they have opened: refuse, probe, close or open again. When to open is up to each of them.
+"""Circuit: the states of a breaker, and how it recovers. When it opens is decided by its subclasses.
 
 The states are those of Nygard, "Release It!" (2007), chapter 5. The time that a circuit stays open doubles with equal
-jitter (Brooker, "Exponential Backoff And Jitter", 2015), by default from 5 to 300 s as Finagle's failure accrual has
-it.
+jitter (Brooker, "Exponential Backoff And Jitter", 2015), by default from 5 to 300 s as in Finagle's failure accrual.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import math
 import random
 
 from rpcfw.breaker.policy import Listener, State
-from rpcfw.chance import new_rng
+from rpcfw.rng import new_rng
 
 _MAX_DOUBLINGS = 60
 
@@ -22,13 +21,13 @@ class Recovery:
     """How an open breaker finds out whether calls succeed again.
 
     Attributes:
-        open_s: it refuses all calls for at least so many seconds.
-        max_open_s: the same, at the most. From open_s on the time doubles whenever a probe fails, and is drawn from the
-            upper half of what it may be, so that many clients do not probe at once. Equal to `open_s`: always that.
-        probes: so many calls pass at a time while it is half-open; at least 1.
-        successes_to_close: so many probes must succeed, and none fail in between, until it closes; at least 1.
-        probe_timeout_s: a probe that has not ended after so many seconds gives its place to another, and its end counts
-            no more then. Longer than calls take.
+        open_s: seconds for which it refuses all calls the first time, at least.
+        max_open_s: the longest such time. It doubles whenever a probe fails, and has a random part, so that many
+            clients do not probe at once. With the same value as `open_s` it is constant.
+        probes: number of calls that may be in progress while it is half-open; at least 1.
+        successes_to_close: number of probes that must succeed in a row to close it; at least 1.
+        probe_timeout_s: after this time another call may take the place of a probe, whose outcome is then ignored. Set
+            it longer than calls take.
     """
 
     open_s: float = 5.0
@@ -55,16 +54,17 @@ DEFAULT_RECOVERY = Recovery()
 
 
 class Circuit:
-    """Closed, open or half-open. A breaker owns one, and opens it.
+    """A breaker that is closed, open or half-open. A subclass counts outcomes in `leave`, and calls `open`.
 
-    While it is closed all calls have the same ticket. Each probe has its own. Tickets only grow, and the one for closed
-    times changes whenever it closes. So the end of a call tells to which time it belongs, and one that began in an
-    earlier time, or a probe whose place was given away, changes nothing.
+    While it is closed all calls get the same ticket; each probe gets its own. Tickets only grow, and there is a new one
+    whenever it closes. So the outcome of a call that began before the last change is recognized, and ignored, as is
+    that of a probe whose place was taken.
 
     Attributes:
-        closed: calls pass, and their ends are the breaker's to judge.
-        ticket: what calls get while it is closed; else the last probe's.
-        listener: is told of changes.
+        closed: calls pass, and the subclass counts their outcomes.
+        needs_successes: `leave` is to be called for a success while it is closed; else it would change nothing.
+        ticket: of calls while it is closed; else of the last probe.
+        listener: called at each change.
     """
 
     __slots__ = (
@@ -77,35 +77,36 @@ class Circuit:
         "_successes",
         "closed",
         "listener",
+        "needs_successes",
         "ticket",
     )
 
     def __init__(self, recovery: Recovery, rng: random.Random | None) -> None:
-        self.closed = True
+        self.closed = self.needs_successes = True
         self.ticket = 1
         self.listener: Listener | None = None
         self._recovery = recovery
-        self._rng = rng  # made when first needed: a fleet has thousands of circuits, few of which ever open
+        self._rng = rng  # made when first needed, since most circuits never open
         self._half_open = False
         self._retry_at = 0.0
-        self._openings = 0  # since it was closed
+        self._openings = 0  # since it was last closed
         self._successes = 0
-        self._probes: dict[int, float] = {}  # ticket: when its place may be given away, the earliest first
+        self._probes: dict[int, float] = {}  # from tickets to when they time out, the earliest first
 
     def state(self, now: float) -> State:
-        """Where it stands now."""
+        """The present state."""
         if self.closed:
             return State.CLOSED
         return State.OPEN if now < self._retry_at else State.HALF_OPEN
 
     def permits(self, now: float) -> bool:
-        """Whether `enter` would let a call pass."""
+        """Whether `enter` would let a call pass now."""
         if self.closed:
             return True
         return now >= self._retry_at and self._has_place(now)
 
     def enter(self, now: float) -> int:
-        """The ticket of a call, or 0."""
+        """The ticket of a call, or 0 when it is refused."""
         if self.closed:
             return self.ticket
         if now < self._retry_at:
@@ -123,7 +124,7 @@ class Circuit:
         return self.ticket
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call ended that has not the ticket of the present closed time: a probe's end counts, no other does."""
+        """A call has ended that did not begin in the present closed time: it counts if it is a probe."""
         if self._probes.pop(ticket, None) is None or failed is None:
             return
         if failed:
@@ -134,11 +135,15 @@ class Circuit:
             self._close()
 
     def retry_at(self, now: float) -> float:
-        """When it will be half-open, or `now`."""
+        """When it will be half-open; `now` if it is closed."""
         return now if self.closed else max(now, self._retry_at)
 
+    def on_change(self, listener: Listener | None) -> None:
+        """Call this listener at each change."""
+        self.listener = listener
+
     def open(self, now: float, why: str) -> None:
-        """Refuse calls from now on, for a while."""
+        """Refuse calls for a while."""
         before = State.CLOSED if self.closed else State.HALF_OPEN
         open_s = self._open_s()
         self._openings += 1

@@ -1,6 +1,6 @@
-"""The breaker that opens when too large a share of the latest calls has failed, as Hystrix, Kitex and TarsGo do.
+"""FailureRatio: a breaker that opens when too many of the recent calls have failed, as in Hystrix, Kitex and TarsGo.
 
-For nodes that fail now and then, which no count of failures in a row would find.
+It also finds nodes that fail only now and then, for which `ConsecutiveFailures` does not open.
 """
 
 from __future__ import annotations
@@ -8,23 +8,22 @@ from __future__ import annotations
 import random
 
 from rpcfw.breaker.circuit import DEFAULT_RECOVERY, Circuit, Recovery
-from rpcfw.breaker.policy import Listener, State
 from rpcfw.breaker.window import CallsWindow, SecondsWindow
 
 
-class FailureRatio:
-    """Opens when of the latest calls the share `ratio`, or more, has failed.
+class FailureRatio(Circuit):
+    """Opens when a share of `ratio` of the recent calls has failed.
 
     Args:
         ratio: more than 0, at most 1.
-        window_s: the latest calls are those of so many seconds; this goes unless `last` is given.
-        last: the latest calls are so many, however long ago they were; Kitex takes 200.
-        min_calls: with fewer calls in the window it does not judge; at least 1, and no more than `last`.
+        window_s: length of the window in seconds, if `last` is not given.
+        last: number of calls in the window, whatever their age; Kitex uses 200.
+        min_calls: with fewer calls in the window it does not open; at least 1, and no more than `last`.
         recovery: how it closes again.
-        rng: source of the jitter of the time it stays open.
+        rng: source of the jitter.
     """
 
-    __slots__ = ("_circuit", "_min_calls", "_ratio", "_window", "_within")
+    __slots__ = ("_min_calls", "_ratio", "_window", "_within")
 
     def __init__(
         self,
@@ -36,6 +35,7 @@ class FailureRatio:
         recovery: Recovery = DEFAULT_RECOVERY,
         rng: random.Random | None = None,
     ) -> None:
+        super().__init__(recovery, rng)
         if not 0 < ratio <= 1:
             raise ValueError(f"ratio={ratio!r} must be more than 0 and at most 1")
         if min_calls < 1 or (last is not None and not 1 <= min_calls <= last):
@@ -44,38 +44,15 @@ class FailureRatio:
         self._min_calls = min_calls
         self._window = CallsWindow(last) if last is not None else SecondsWindow(window_s)
         self._within = "" if last is not None else f" in {window_s:g} s"
-        self._circuit = Circuit(recovery, rng)
-
-    def state(self, now: float) -> State:
-        """Where it stands now."""
-        return self._circuit.state(now)
-
-    def permits(self, now: float) -> bool:
-        """Whether `enter` would let a call pass now."""
-        return self._circuit.permits(now)
-
-    def enter(self, now: float) -> int:
-        """The ticket of a call, or 0 when it is refused."""
-        circuit = self._circuit
-        return circuit.ticket if circuit.closed else circuit.enter(now)
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
         """A call with that ticket has ended."""
-        circuit = self._circuit
-        if ticket != circuit.ticket or not circuit.closed:
-            circuit.leave(now, ticket, failed)
+        if ticket != self.ticket or not self.closed:
+            super().leave(now, ticket, failed)
         elif failed is not None:
             self._window.add(now, failed)
             calls, bad = self._window.count(now)
-            # at a success too: it may be the one that makes them enough to judge
+            # after a success, too: with it there may be enough calls
             if bad and calls >= self._min_calls and bad >= self._ratio * calls:
                 self._window.clear()
-                circuit.open(now, f"of the last {calls} calls{self._within} {bad} failed")
-
-    def retry_at(self, now: float) -> float:
-        """When calls will pass again."""
-        return self._circuit.retry_at(now)
-
-    def on_change(self, listener: Listener | None) -> None:
-        """Tell this listener of changes."""
-        self._circuit.listener = listener
+                self.open(now, f"of the last {calls} calls{self._within} {bad} failed")

@@ -1,4 +1,4 @@
-"""What a circuit breaker is: it refuses calls that would fail anyway, and lets a few through to see if they would."""
+"""The protocol of circuit breakers, which refuse calls to a node that fails, and let a few pass as probes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class State(enum.Enum):
-    """Where a breaker stands."""
+    """The state of a breaker."""
 
     CLOSED = "closed"
     """Calls pass."""
@@ -23,14 +23,14 @@ Listener = Callable[[State, State, str], None]
 
 
 class Breaker(Protocol):
-    """Watches the calls of one endpoint, or of one of its methods. No clock: the time is passed in, in seconds.
+    """Watches the calls to one endpoint, or to one of its methods. No clock: the time is passed in, in seconds.
 
-    Each `enter` that lets a call pass is followed by one `leave` with the ticket that it gave. The ticket says when the
-    call began: one that began before the breaker opened may end long after, and its end must not pass for a probe's.
+    Each `enter` that lets a call pass is followed by one `leave` with the ticket that it returned. The ticket tells
+    probes from calls that began before the breaker opened, and may end much later.
     """
 
     def state(self, now: float) -> State:
-        """Where it stands now."""
+        """The present state."""
         ...
 
     def permits(self, now: float) -> bool:
@@ -38,23 +38,23 @@ class Breaker(Protocol):
         ...
 
     def enter(self, now: float) -> int:
-        """A call is about to be made: its ticket, which is at least 1, or 0 when the call is refused."""
+        """Ask to make a call. Returns its ticket, at least 1, or 0 when the call is refused."""
         ...
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call that was let through has ended; `failed` is None when that says nothing, as when it was cancelled.
+        """A call has ended; `failed` is None if it counts neither as a failure nor as a success.
 
-        A call whose reply is a stream had better leave at the first item: how long it goes on says nothing more.
+        When the reply is a stream, call this at the first item.
         """
         ...
 
     def retry_at(self, now: float) -> float:
         """When calls will pass again: later than `now` while it is open, else `now`.
 
-        That goes for a half-open breaker whose probes are all under way, too: one of them may end at any moment.
+        It is also `now` for a half-open breaker that refuses calls until a probe has ended.
         """
         ...
 
     def on_change(self, listener: Listener | None) -> None:
-        """Tell this listener of changes from now on, instead of the one before; within `enter` and `leave`."""
+        """Call this listener, in place of an earlier one, at each change; this happens within `enter` and `leave`."""
         ...

@@ -1,4 +1,4 @@
-"""How many of the latest calls failed: those of the last seconds, or the last so many. Counting only, no judgement."""
+"""Counts of recent calls and failures: over the last seconds, or over the last calls. Breakers decide by them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ BUCKETS = 10
 
 
 class SecondsWindow:
-    """Counts over the last `window_s` seconds, in `BUCKETS` parts: the present one in progress and those before it.
+    """Counts over the last `window_s` seconds, in `BUCKETS` parts.
 
-    So it looks back between nine tenths of its length and all of it. An addition costs the same however long it is.
+    The present part is not complete, so the window covers between nine tenths of its length and all of it.
     """
 
     __slots__ = ("_calls", "_calls_before", "_failed", "_failed_before", "_marks", "_number", "_per_s")
@@ -18,11 +18,11 @@ class SecondsWindow:
             raise ValueError(f"window_s={window_s!r} must be more than 0 seconds")
         self._per_s = BUCKETS / window_s
         self._number = 0  # of the present bucket
-        self._calls = 0  # in all, ever; what was counted before the window began is taken off when asked
+        self._calls = 0  # total numbers; those from before the window are subtracted
         self._failed = 0
         self._calls_before = 0
         self._failed_before = 0
-        self._marks = [(0, 0)] * BUCKETS  # both as they were when each bucket began
+        self._marks = [(0, 0)] * BUCKETS  # both numbers at the beginning of each bucket
 
     def add(self, now: float, failed: bool) -> None:
         """Count a call."""
@@ -54,7 +54,7 @@ class SecondsWindow:
 
 
 class CallsWindow:
-    """Counts over the last `size` calls, however long ago they were."""
+    """Counts over the last `size` calls, whatever their age."""
 
     __slots__ = ("_at", "_calls", "_failed", "_outcomes")
 

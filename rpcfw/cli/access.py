@@ -1,6 +1,7 @@
-"""The server that a command asks, as it was typed: its URL, files for TLS and what is sent to be let in.
+"""The options that name a server: its URL, TLS files, and the credentials and metadata to send.
 
-Every command that asks a server has the same options for it, by `asks_server`. Connecting is in `rpcfw.cli.reach`.
+Every command that talks to a server takes these options through the decorator `asks_server`. Connecting is done in
+`rpcfw.cli.targets`.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ REGISTRY_VARIABLE = "RPCFW_REGISTRY"
 _URL = re.compile(r"""\s*["']?[A-Za-z][A-Za-z0-9+.-]*://""")
 _HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:]+\]):\d+")
 
-SERVER_PANEL: dict[str, Any] = {"rich_help_panel": "Which server, and who asks"}
+SERVER_PANEL: dict[str, Any] = {"rich_help_panel": "Server and login"}
 _TLS_FILE: dict[str, Any] = {**SERVER_PANEL, "exists": True, "dir_okay": False, "metavar": "FILE"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Access:
-    """A server or a registry, and how to be let in.
+    """Where to connect, and what to send to be accepted there.
 
     Attributes:
-        url: of either.
-        tls: files of the roots, of a certificate and of its key; None for what the URL says.
-        metadata: sent with every call, questions about methods included.
-        options: the same as options of a command to copy, without secrets.
-        is_named: whether it was named; else it is the default.
+        url: of a server or a registry.
+        tls: files with the trusted roots, a certificate and its key; None where the URL's own setting applies.
+        metadata: sent with every call, including the calls that ask the server for its schemas.
+        options: the same as command line options, for a command that the user can copy. Secrets are left out.
+        is_named: False if the user named no server, so that `url` is the default.
     """
 
     url: str
@@ -53,7 +54,7 @@ class Access:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """What was typed about the server, unread: `access` reads it, and tells what is wrong."""
+    """The raw values of the options. `access` checks them."""
 
     endpoint: str | None = None
     registry: str | None = None
@@ -64,14 +65,14 @@ class ServerOptions:
     key: Path | None = None
 
     def access(self, place: str = "", *, prefers_registry: bool = False) -> Access:
-        """The server that was named, else that of the environment, else the default.
+        """Choose the server: the one that was named, else the one in the environment, else the default.
 
         Args:
-            place: the URL that stood before the other arguments; see `with_place`.
-            prefers_registry: the command is about registries: their variable and default come first.
+            place: the URL given before the other arguments; see `split_url`.
+            prefers_registry: the command is about registries, so their environment variable and default come first.
 
         Raises:
-            CommandError: it is named twice, or what is to be sent cannot be read.
+            CommandError: two servers were named, or the metadata or token cannot be read.
         """
         named = [url for url in (place, self.endpoint, self.registry) if url]
         if len(named) > 1:
@@ -80,17 +81,19 @@ class ServerOptions:
         said = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
         url = said or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
         sent = read_metadata(self.metadata, self.token_file)
-        return Access(url, (self.ca, self.cert, self.key), sent.values, self._again(url, sent), bool(said))
+        return Access(
+            url, (self.ca, self.cert, self.key), sent.values, self._options_to_copy(url, sent), bool(said)
+        )
 
-    def _again(self, url: str, sent: TypedMetadata) -> str:
+    def _options_to_copy(self, url: str, sent: TypedMetadata) -> str:
         options = [] if url == DEFAULT_ENDPOINT else ["--endpoint", shlex.quote(without_password(url))]
         for name, file in (("--ca", self.ca), ("--cert", self.cert), ("--key", self.key)):
             options += [] if file is None else [name, shlex.quote(str(file))]
         return " ".join([*options, *sent.options])
 
 
-def with_place(words: Sequence[str | None]) -> tuple[str, list[str]]:
-    """The URL that a command's arguments may begin with, and the rest of them."""
+def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
+    """Separate the URL that may come first in a command's arguments from the rest of them."""
     given = [word for word in words if word is not None]
     if given and (_URL.match(given[0]) or _HOST_AND_PORT.fullmatch(given[0])):
         return given[0], given[1:]
@@ -110,15 +113,13 @@ _OPTIONS: dict[str, Any] = {
             *("--endpoint", "-e"),
             **SERVER_PANEL,
             metavar="URL",
-            help="The server to ask, or a registry that lists some, such as zeroconf://. It may also stand before the "
-            f"other arguments. Default: {ENDPOINT_VARIABLE} of the environment, else {DEFAULT_ENDPOINT}",
+            help="The server to call, or a registry such as zeroconf://. It may also be the first argument. "
+            f"Default: {ENDPOINT_VARIABLE} of the environment, else {DEFAULT_ENDPOINT}",
         ),
     ],
     "registry": Annotated[
         str | None,
-        typer.Option(
-            "--registry", **SERVER_PANEL, metavar="URL", help="The same for a registry that lists it."
-        ),
+        typer.Option("--registry", **SERVER_PANEL, metavar="URL", help="Like --endpoint, for a registry."),
     ],
     "metadata": Annotated[
         list[str] | None,
@@ -126,7 +127,7 @@ _OPTIONS: dict[str, Any] = {
             *("--metadata", "-m"),
             **SERVER_PANEL,
             metavar="KEY=VALUE",
-            help="Send it beside the arguments, such as trace=7; KEY=@FILE sends what a file holds.",
+            help="Metadata to send, such as trace=7. KEY=@FILE sends the content of a file.",
         ),
     ],
     "token_file": Annotated[
@@ -143,24 +144,24 @@ _OPTIONS: dict[str, Any] = {
         typer.Option(
             "--ca",
             **_TLS_FILE,
-            help="PEM file of the roots to trust at tls:// servers, whatever their URL or a registry says.",
+            help="PEM file with the roots to trust for tls:// servers. It overrides what their URLs say.",
         ),
     ],
     "cert": Annotated[
-        Path | None, typer.Option("--cert", **_TLS_FILE, help="PEM file of a certificate to show them.")
+        Path | None, typer.Option("--cert", **_TLS_FILE, help="PEM file with the client's certificate.")
     ],
     "key": Annotated[
         Path | None,
-        typer.Option("--key", **_TLS_FILE, help="Its private key, if that is not in the same file."),
+        typer.Option("--key", **_TLS_FILE, help="The certificate's private key, if it is in another file."),
     ],
 }
 
 
 def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command the options that say which server it asks; they arrive as its parameter `server`.
+    """Give a command the options that name a server. They arrive as its parameter `server`.
 
     Args:
-        own: what the command has in place of one of them.
+        own: options that replace the ones defined here, by name.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -174,7 +175,7 @@ def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., Non
             told = {name: given.pop(name) for name in _OPTIONS}
             log = logging.getLogger("rpcfw")
             if not (log.handlers or given.get("debug")):
-                log.addHandler(logging.NullHandler())  # the command's error says the same
+                log.addHandler(logging.NullHandler())  # the command prints the error itself
             command(**given, server=ServerOptions(**{**told, "metadata": told["metadata"] or ()}))
 
         run.__signature__ = typed.replace(parameters=parameters)  # type: ignore[attr-defined]  # what Typer reads

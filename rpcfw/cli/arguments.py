@@ -1,7 +1,8 @@
-"""The arguments of a call as they were typed: ``key=value``, a JSON object by name, a JSON list by position.
+"""Reading the arguments of a call: ``key=value``, a JSON object with names, or a JSON list in the order of the
+signature.
 
-They are read by what the server or the interface says of the method, so that a mistake is told before anything is
-called. How one value is read is in `rpcfw.cli.values`.
+They are checked against the method's schema, so that a mistake is reported before anything is called. Single values are
+read in `rpcfw.cli.values`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rpcfw.cli.notation import parameters_of
-from rpcfw.cli.output import meant
+from rpcfw.cli.output import suggestion
 from rpcfw.cli.values import ValueProblem, ValueReader, content_of
 from rpcfw.interface import Schema
 from rpcfw.text_input import TextError, json_of, text_of
@@ -26,17 +27,17 @@ def read_arguments(
     document: str | None = None,
     stdin: bool = False,
 ) -> dict[str, Any]:
-    """The arguments by name, as they cross the wire; ``key=value`` comes last and wins over a document.
+    """Read the arguments of a call, by name, as they are sent. ``key=value`` overrides a document.
 
     Args:
-        method: its schema.
-        definitions: those of its service's schema.
-        typed: ``key=value`` each, or one JSON list or object of all of them.
-        document: what ``--args`` says, a JSON object or the ``@FILE`` that has it.
-        stdin: read that object from stdin.
+        method: the method's schema.
+        definitions: of the service's schema, to which the method's schema refers.
+        typed: the arguments on the command line: ``key=value`` each, or one JSON list or object with all of them.
+        document: the value of ``--args``: a JSON object, or ``@FILE`` for a file with one.
+        stdin: read that JSON object from stdin.
 
     Raises:
-        ValueProblem: an argument cannot be read, is not known, or is missing.
+        ValueProblem: an argument cannot be read, is unknown, or is missing.
     """
     _check_encoding(typed if document is None else [*typed, document])
     reader = ValueReader(definitions)
@@ -79,7 +80,7 @@ def read_arguments(
 
 
 def _check_encoding(typed: Sequence[str]) -> None:
-    """Refuse what Python could not decode: such bytes are halves of characters in its texts."""
+    """Refuse text that is not UTF-8. Python represents such bytes by surrogates."""
     for text in typed:
         try:
             text.encode()
@@ -88,9 +89,9 @@ def _check_encoding(typed: Sequence[str]) -> None:
 
 
 def _as_pair(word: str, missing: Sequence[str]) -> str:
-    """How a word that stands alone was probably meant."""
+    """Suggest how to write an argument that lacks its ``key=``."""
     if "://" in word:
-        return "; the server stands before the method, or after -e"
+        return "; the server goes before the method, or after -e"
     if word in missing:
         return f"; write {word}=VALUE"
     return f"; write {missing[0]}={shlex.quote(word)}" if missing else ""
@@ -103,7 +104,7 @@ def _known(parameters: Mapping[str, Schema], name: str, path: str) -> Schema:
             if f"{name}: AsyncIterator" not in path
             else f" beside the stream, whose items are read from stdin, or from a file by {name}=@FILE"
         )
-        hint = meant(name, parameters)
+        hint = suggestion(name, parameters)
         raise ValueProblem(f"there is no parameter {name!r}{streamed}; the method is {path}{hint}")
     return parameters[name]
 
@@ -128,7 +129,7 @@ def _object(text: str, where: str) -> dict[str, Any]:
 
 
 def _whole(text: str, names: Sequence[str], path: str) -> dict[str, Any]:
-    """All arguments in one: a JSON object by name, or a list in the order of the signature."""
+    """Read all arguments from one JSON object, or from a list in the order of the signature."""
     try:
         value = json_of(text)
     except TextError as error:

@@ -1,6 +1,7 @@
-"""`rpcfw bench`: load on a method of running servers, and a report of latencies, rates and errors.
+"""`rpcfw bench`: puts load on a method and reports latencies, rates and errors.
 
-The method is found as `rpcfw call` finds it. One generator runs in this process, several in processes of their own.
+The method is looked up as `rpcfw call` does it. One load generator runs in this process, several run in processes of
+their own.
 """
 
 from __future__ import annotations
@@ -13,36 +14,36 @@ from collections.abc import Callable, Sequence
 
 from rpcfw.cli.access import Access
 from rpcfw.cli.arguments import read_arguments
-from rpcfw.cli.fleet import Fleet
-from rpcfw.cli.generator import Generator, Target, interface_of, typed_arguments
+from rpcfw.cli.generator import BenchTarget, Generator, interface_of, typed_arguments
+from rpcfw.cli.generator_processes import GeneratorProcesses
 from rpcfw.cli.load import Plan
 from rpcfw.cli.output import CommandError, Exit, put_rendered, to_json
 from rpcfw.cli.progress import ProgressLine
-from rpcfw.cli.reach import Reach
-from rpcfw.cli.report import Report, time_in_words
+from rpcfw.cli.report import BenchReport, time_in_words
+from rpcfw.cli.results import Results
 from rpcfw.cli.run import loop_factory
 from rpcfw.cli.show import method_in
-from rpcfw.cli.tally import Tally
+from rpcfw.cli.targets import TargetServers
 from rpcfw.cli.values import ValueProblem
 from rpcfw.interface import CallKind, Schema, service_schema
 
 TELL_EVERY_S = 1.0
-"""How often a terminal shows how it goes: summing up takes a millisecond, which delays the calls of that moment."""
+"""Interval between progress updates in a terminal. Each takes a millisecond, which delays the calls of that moment."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BenchOptions:
-    """A load as it was typed.
+    """The options of the command.
 
     Attributes:
-        access: the server or the registry, and what is sent beside the arguments.
-        method: as for `CallOptions`, and so are `pairs` and `arguments`.
-        plan: how much is called, and when.
-        warm_up_s: calls that are not counted.
-        timeout_s: of each call; None for what the interface says.
-        connections: to each server, from each process.
-        processes: of the generator.
-        interface: ``module:Class`` for typed stubs.
+        access: the server or the registry, and the metadata to send.
+        method: as in `CallOptions`, like `pairs` and `arguments`.
+        plan: the number of calls, and when they start.
+        warm_up_s: time to call without counting, in seconds.
+        timeout_s: of each call; None for the one that the interface declares.
+        connections: number of connections to each server, from each process.
+        processes: number of load generators.
+        interface: ``module:Class`` to call through typed stubs.
     """
 
     access: Access
@@ -59,37 +60,37 @@ class BenchOptions:
 
 
 def bench(options: BenchOptions) -> None:
-    """Call, and print the report. Exits with `Exit.FAILED` when no call succeeded, with 130 after Ctrl-C."""
+    """Run the load and print the report. Exits with `Exit.FAILED` if no call succeeded, and with 130 after Ctrl-C."""
     _check(options)
     target = asyncio.run(_resolved(options))
     progress = ProgressLine(TELL_EVERY_S)
 
-    def tell(tally: Tally) -> None:
-        progress.show(_so_far(tally))
+    def tell(results: Results) -> None:
+        progress.show(_so_far(results))
 
     try:
         if options.processes == 1:
             with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
-                tally, interrupted = runner.run(_generate(target, options, tell, progress.every_s))
+                results, interrupted = runner.run(_generate(target, options, tell, progress.every_s))
         else:
-            with Fleet(target, options.plan, options.warm_up_s, options.processes) as fleet:
-                tally, interrupted = fleet.run(tell, progress.every_s), fleet.interrupted
+            with GeneratorProcesses(target, options.plan, options.warm_up_s, options.processes) as generators:
+                results, interrupted = generators.run(tell, progress.every_s), generators.interrupted
     finally:
         progress.clear()
-    report = Report(target, options.plan, options.processes, options.warm_up_s, tally, interrupted)
+    report = BenchReport(target, options.plan, options.processes, options.warm_up_s, results, interrupted)
     put_rendered(to_json(report.as_data()) if options.as_json else report.as_text())
     if interrupted:
         raise KeyboardInterrupt
-    if not tally.latencies.count:
+    if not results.latencies.count:
         raise SystemExit(Exit.FAILED)
 
 
 async def _generate(
-    target: Target, options: BenchOptions, tell: Callable[[Tally], None], every_s: float
-) -> tuple[Tally, bool]:
-    """One generator in this process."""
+    target: BenchTarget, options: BenchOptions, tell: Callable[[Results], None], every_s: float
+) -> tuple[Results, bool]:
+    """Run one load generator in this process."""
     gc.collect()
-    gc.freeze()  # what is loaded by now stays; the collector need not walk it again meanwhile
+    gc.freeze()  # what is loaded now stays; the collector need not look at it during the measurement
     loop = asyncio.get_running_loop()
     async with Generator(target, options.plan) as generator:
         loop.add_signal_handler(signal.SIGINT, generator.stop)
@@ -100,11 +101,11 @@ async def _generate(
             loop.remove_signal_handler(signal.SIGINT)
 
 
-async def _resolved(options: BenchOptions) -> Target:
-    """What is to be called, as the server or the interface describes it."""
-    async with Reach(options.access, tells=not options.as_json) as reach:
-        service, name = await reach.split(options.method)
-        schema = await _schema(reach, service, options.interface)
+async def _resolved(options: BenchOptions) -> BenchTarget:
+    """Look up the method and check the arguments."""
+    async with TargetServers(options.access, tells=not options.as_json) as servers:
+        service, name = await servers.split(options.method)
+        schema = await _schema(servers, service, options.interface)
     if name is None:
         message = f"{service} is a service; name a method too: {', '.join(schema['methods'])}"
         raise CommandError(message, Exit.USAGE)
@@ -116,8 +117,8 @@ async def _resolved(options: BenchOptions) -> Target:
         raise CommandError(str(problem), Exit.USAGE) from None
     if options.interface is not None:
         _, spec = interface_of(options.interface)
-        typed_arguments(spec.methods[name], arguments)  # so that it fails here, and not in each process
-    return Target(
+        typed_arguments(spec.methods[name], arguments)  # reports a mistake here instead of in each process
+    return BenchTarget(
         options.access.url,
         schema,
         name,
@@ -130,9 +131,9 @@ async def _resolved(options: BenchOptions) -> Target:
     )
 
 
-async def _schema(reach: Reach, service: str, interface: str | None) -> Schema:
+async def _schema(servers: TargetServers, service: str, interface: str | None) -> Schema:
     if interface is None:
-        return await reach.schema(service)
+        return await servers.schema(service)
     _, spec = interface_of(interface)
     if spec.name != service:
         message = f"--interface {interface} is {spec.name}, but the method is of {service}: name the class of {service}"
@@ -145,7 +146,7 @@ def _refuse_unmeasurable(schema: Schema, method: Schema) -> None:
     if CallKind(method["kind"]).streams_in:
         problem = f"{path} takes a stream, and rpcfw bench sends none"
     elif method["oneway"]:
-        problem = f"{path} is one-way: no reply comes whose time could be taken"
+        problem = f"{path} is one-way: without a reply there is no latency to measure"
     else:
         return
     others = [
@@ -170,9 +171,7 @@ def _check(options: BenchOptions) -> None:
         )
 
 
-def _so_far(tally: Tally) -> str:
-    rate = tally.calls / tally.elapsed_s if tally.elapsed_s else 0.0
-    p99 = time_in_words(tally.latencies.percentile(99)) if tally.latencies.count else "-"
-    return (
-        f"{tally.elapsed_s:.0f} s: {tally.calls:,} calls, {rate:,.0f}/s, p99 {p99}, errors {tally.failed:,}"
-    )
+def _so_far(results: Results) -> str:
+    rate = results.calls / results.elapsed_s if results.elapsed_s else 0.0
+    p99 = time_in_words(results.latencies.percentile(99)) if results.latencies.count else "-"
+    return f"{results.elapsed_s:.0f} s: {results.calls:,} calls, {rate:,.0f}/s, p99 {p99}, errors {results.failed:,}"

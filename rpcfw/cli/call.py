@@ -1,4 +1,7 @@
-"""`rpcfw call`: one call to a running server, by what the server says about the method; no stub, no interface."""
+"""`rpcfw call`: makes one call to a running server.
+
+The server's schema tells how, so neither stub nor interface is needed.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,14 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rpcfw.call import Note, Route
+from rpcfw.call_route import CallRoute, Note
 from rpcfw.cli.access import Access
 from rpcfw.cli.arguments import read_arguments
 from rpcfw.cli.item_input import ItemInput
 from rpcfw.cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
 from rpcfw.cli.printable import as_line
-from rpcfw.cli.reach import Reach
 from rpcfw.cli.show import method_in
+from rpcfw.cli.targets import TargetServers
 from rpcfw.cli.values import ValueProblem, ValueReader
 from rpcfw.generic import GenericStub, service_from_schema
 from rpcfw.interface import Schema
@@ -23,17 +26,17 @@ from rpcfw.interface import Schema
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CallOptions:
-    """A call as it was typed. Seconds, and None where nothing was said.
+    """The options of the command. Times are in seconds.
 
     Attributes:
-        access: the server, and what is sent beside the arguments.
+        access: the server, and the metadata to send.
         method: ``Greeter.hello``, ``shop.Orders.get`` or ``shop.Orders/get``.
-        pairs: ``key=value`` arguments, or one JSON list or object of all of them.
-        arguments: a JSON object with more of them.
+        pairs: ``key=value`` arguments, or one JSON list or object with all of them.
+        arguments: a JSON object with more arguments.
         stdin: read that JSON object from stdin.
-        raw_input: lines of text are sent as they are, and bytes in pieces.
-        show_metadata: print what came back beside the reply, on stderr.
-        why: print who decided what about the way of the call, on stderr.
+        raw_input: send lines of text unchanged, and bytes in chunks.
+        show_metadata: print the metadata of the reply on stderr.
+        why: print on stderr how the node was chosen and which attempts were made.
     """
 
     access: Access
@@ -49,14 +52,14 @@ class CallOptions:
 
 
 def call(options: CallOptions) -> None:
-    """Make the call and print what comes, as it comes."""
+    """Make the call and print the reply, items of a stream as they arrive."""
     asyncio.run(_call(options))
 
 
 async def _call(options: CallOptions) -> None:
-    async with Reach(options.access, tells=not options.as_json) as reach:
-        service, name = await reach.split(options.method)
-        schema = await reach.schema(service)
+    async with TargetServers(options.access, tells=not options.as_json) as servers:
+        service, name = await servers.split(options.method)
+        schema = await servers.schema(service)
         if name is None:
             raise CommandError(
                 f"{service} is a service; name a method too: {', '.join(schema['methods'])}", Exit.USAGE
@@ -67,8 +70,8 @@ async def _call(options: CallOptions) -> None:
         except ValueProblem as problem:
             raise CommandError(str(problem), Exit.USAGE) from None
         replied: dict[str, str | bytes] = {}
-        route = Route()
-        stub = GenericStub(reach.client, service_from_schema(schema)).with_options(
+        route = CallRoute()
+        stub = GenericStub(servers.client, service_from_schema(schema)).with_options(
             timeout_s=options.timeout_s,
             metadata=options.access.metadata,
             reply_metadata=replied,
@@ -76,7 +79,7 @@ async def _call(options: CallOptions) -> None:
         )
         try:
             await _print_reply(stub, method, arguments, options.as_json)
-        finally:  # most of all of a call that fails
+        finally:  # this matters most when the call fails
             if options.why:
                 _tell_why(route, options.as_json)
         if options.show_metadata:
@@ -85,7 +88,7 @@ async def _call(options: CallOptions) -> None:
 
 
 def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallOptions) -> dict[str, Any]:
-    """By name, the method's stream as an iterator. Raises ValueProblem."""
+    """The arguments by name; the client's stream is an async iterator. Raises ValueProblem."""
     stream = next((parameter for parameter in method["parameters"] if parameter.get("stream")), None)
     pairs, source = options.pairs, None
     if stream is not None:
@@ -100,7 +103,7 @@ def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallO
     return found
 
 
-def _tell_why(route: Route, as_json: bool) -> None:
+def _tell_why(route: CallRoute, as_json: bool) -> None:
     if as_json:
         start = route.notes[0].at if route.notes else 0.0
         notes = [
@@ -109,9 +112,9 @@ def _tell_why(route: Route, as_json: bool) -> None:
         ]
         say(to_json(notes))
     else:
-        said = Route()
+        said = CallRoute()
         said.notes += [Note(note.at, as_line(note.who), as_line(note.what)) for note in route.notes]
-        say_text(str(said) or "nothing was decided: the call had one endpoint to go to")
+        say_text(str(said) or "there was nothing to decide: the call had only one endpoint")
 
 
 async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, Any], as_json: bool) -> None:
@@ -131,7 +134,10 @@ async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, A
 
 
 def _input_of(stream: Schema, pairs: Sequence[str], *, raw: bool) -> tuple[ItemInput | None, list[str]]:
-    """The file that ``name=@FILE`` names for the method's stream, None for stdin; and the other arguments."""
+    """Separate ``name=@FILE``, the source of the client's stream, from the other arguments.
+
+    The file is None for stdin.
+    """
     given = [pair for pair in pairs if pair.partition("=")[0].strip() == stream["name"]]
     if len(given) != 1 or not given[0].partition("=")[2].startswith("@"):
         return None, [*pairs]

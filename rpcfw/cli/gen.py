@@ -1,4 +1,4 @@
-"""`rpcfw gen` and `rpcfw check`: what the generator finds, told to a person or a program."""
+"""`rpcfw gen` and `rpcfw check`: run the code generator and print its results as text or JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rpcfw_codegen import check, generate, schemas_of, stale, write
 
 
 def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
-    """Write stubs and skeletons, and say what changed."""
+    """Write stubs and skeletons, and print which files changed."""
     files = generate(target, output, width=width)
     changed = write(files)
     if as_json:
@@ -26,7 +26,7 @@ def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> N
 
 
 def check_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
-    """Compare the files with what would be written; exit with `Exit.DIFFERS` when they are stale."""
+    """Compare the files on disk with what would be generated. Exits with `Exit.DIFFERS` if any is stale."""
     found = stale(generate(target, output, width=width))
     if as_json:
         put(to_json([{"path": str(file.path), "reason": file.reason, "diff": file.diff} for file in found]))
@@ -41,12 +41,12 @@ def check_files(target: str, output: Path, *, width: int, as_json: bool) -> None
 
 
 def print_schema(target: str) -> None:
-    """Print the schemas of a target: what `rpcfw check` takes in place of its code."""
+    """Print the schemas of a target. `rpcfw check` accepts them in place of the code."""
     put_text(to_json(document_of(schemas_of(target)), indent=2))
 
 
 def check_versions(old: str, new: str, *, as_json: bool) -> None:
-    """Tell what changed between two versions; exit with `Exit.DIFFERS` when a change breaks."""
+    """Print the changes between two versions. Exits with `Exit.DIFFERS` if one of them breaks compatibility."""
     report = check(old, new)
     if as_json:
         put(to_json(report.document()))
@@ -57,7 +57,7 @@ def check_versions(old: str, new: str, *, as_json: bool) -> None:
 
 
 def output_folder(output: Path | None) -> Path:
-    """The folder that was named. Raises CommandError when none was."""
+    """Return the output folder. Raises CommandError if none was given."""
     if output is None:
         raise CommandError(
             "-o DIR is missing: say where the files are to go, or print the schema with --schema", Exit.USAGE

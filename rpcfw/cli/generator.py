@@ -1,7 +1,7 @@
-"""One load generator: a client of its own that makes one call again and again, by reflection or by typed stubs.
+"""One load generator: a client that makes the same call again and again, by reflection or by typed stubs.
 
-What the call is was found out before and is plain data, so that another process can be given it. How the calls follow
-each other is in `rpcfw.cli.load`.
+The call is described by plain data, so that it can be handed to another process. When calls start is decided in
+`rpcfw.cli.load`.
 """
 
 from __future__ import annotations
@@ -15,44 +15,45 @@ from types import TracebackType
 from typing import Any, Self
 
 import rpcfw
+from rpcfw.cli.app_loader import load as load_target
 from rpcfw.cli.load import Clock, Load, Plan
 from rpcfw.cli.output import CommandError, Exit
-from rpcfw.cli.reach import transports_of
-from rpcfw.cli.tally import Tally
-from rpcfw.cli.target import load as load_target
+from rpcfw.cli.results import Results
+from rpcfw.cli.targets import transports_of
 from rpcfw.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw.cluster.node import Node
 from rpcfw.codec import encode_value, plan_of_arguments
-from rpcfw.connection.channel import ConnectionOptions
-from rpcfw.connection.spin import DEFAULT_TURNS
+from rpcfw.connection.busy_poller import DEFAULT_TURNS
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.errors import InterfaceError
 from rpcfw.generic import GenericStub, service_from_schema
 from rpcfw.interface import REQUIRED, MethodSpec, Schema, ServiceSpec, spec_of
 from rpcfw.stub import Stub, bind_arguments, make_stub
 
 BUSY_FROM = 32
-"""With so many calls in flight a client that waits does not look out for replies (`spin_turns`), which makes no
-difference then: its processor time says how busy it is."""
+"""From this number of calls in flight on, the client does not poll for replies (`busy_poll_turns`). Polling makes no
+difference then, and without it the processor time shows how busy the client is.
+"""
 GRACE_S = DEFAULT_TIMEOUT_S
-"""So long a stream without a timeout of its own may go on when the time of a load is over."""
+"""Seconds that a stream without a timeout of its own may continue after the end of the load."""
 _MARGIN_S = 1.0
-"""A call that has a deadline is to end by it, and be counted as an error, before it is given up."""
+"""Seconds added to a call's timeout, so that it ends by its deadline and counts as an error before it is cancelled."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Target:
-    """What is called, and how.
+class BenchTarget:
+    """The call to make, and how to make it.
 
     Attributes:
-        url: of a server, or of a registry that lists some.
+        url: of a server, or of a registry.
         schema: of the service.
         method: its name on the wire.
-        arguments: by name, as they cross the wire.
-        metadata: sent beside them.
-        timeout_s: of each call; None for what the interface says, or the client.
+        arguments: by name, as they are sent.
+        metadata: sent with each call.
+        timeout_s: of each call; None for the one that the interface or the client sets.
         interface: ``module:Class`` for typed stubs, None for plain values.
-        connections: to each server.
-        tls: files of the roots, of a certificate and of its key; None for what the URL says.
+        connections: number of connections to each server.
+        tls: files with the trusted roots, a certificate and its key; None where the URL's own setting applies.
     """
 
     url: str
@@ -67,7 +68,7 @@ class Target:
 
 
 def interface_of(name: str) -> tuple[type, ServiceSpec]:
-    """The class that ``module:Class`` names, and its service. Raises CommandError for what is no interface."""
+    """Return the class that ``module:Class`` names, and its service. Raises CommandError if it is no interface."""
     found = load_target(name) if ":" in name else None
     try:
         if isinstance(found, type):
@@ -82,7 +83,7 @@ def interface_of(name: str) -> tuple[type, ServiceSpec]:
 
 
 def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Arguments as objects of the interface's classes. Raises CommandError naming what does not fit."""
+    """Convert arguments to the types of the interface. Raises CommandError naming the one that does not fit."""
     fields = [(parameter.name, parameter.type, parameter.default) for parameter in method.parameters]
     plan = plan_of_arguments(f"{method.name}_arguments", fields, REQUIRED)
     data = encode_value(dict(given))
@@ -94,18 +95,18 @@ def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, 
 
 
 class Generator:
-    """Calls a target. Use it as ``async with``; `warm_up` and `measure` follow each other.
+    """Calls a target. Use it as ``async with``, call `warm_up`, then `measure`.
 
     Args:
-        target: what is called.
-        plan: how much, and when.
-        clock: the machine's unless given.
+        target: the call to make.
+        plan: the number of calls, and when they start.
+        clock: by default the machine's.
 
     Raises:
         CommandError: the interface or the TLS files cannot be used, or the arguments do not fit the interface.
     """
 
-    def __init__(self, target: Target, plan: Plan, clock: Clock | None = None) -> None:
+    def __init__(self, target: BenchTarget, plan: Plan, clock: Clock | None = None) -> None:
         self._plan = plan
         self._clock = clock
         self.stopped = False
@@ -125,16 +126,19 @@ class Generator:
         await self._client.close()
 
     async def warm_up(self, seconds: float) -> None:
-        """Call for so long without counting, and give up what runs then. Raises RpcError when the call is refused."""
+        """Call for this time without counting, then cancel the calls in progress.
+
+        Raises RpcError if the server refuses the call.
+        """
         if seconds and not self.stopped:
             plan = dataclasses.replace(self._plan, seconds=seconds, calls=None)
             self._load = Load(self._call, plan, self._clock, grace_s=0.0)
             await self._load.run()
 
-    async def measure(self, tell: Callable[[Tally], None], every_s: float) -> Tally:
-        """Do the plan, and tell now and then how it goes. Raises RpcError when the server refuses the call."""
+    async def measure(self, tell: Callable[[Results], None], every_s: float) -> Results:
+        """Run the plan, and report interim results at intervals. Raises RpcError if the server refuses the call."""
         if self.stopped:
-            return Tally()
+            return Results()
         self._shares.begin()
         self._load = Load(self._call, self._plan, self._clock, grace_s=self._grace_s)
         telling = asyncio.get_running_loop().create_task(_keep_telling(self._load, tell, every_s))
@@ -142,18 +146,18 @@ class Generator:
             await self._load.run()
         finally:
             telling.cancel()
-        self._load.tally.nodes = self._shares.counts()
-        return self._load.tally
+        self._load.results.nodes = self._shares.counts()
+        return self._load.results
 
     def stop(self) -> None:
-        """End what runs now, and begin nothing more."""
+        """Cancel the calls in progress and start no more."""
         self.stopped = True
         if self._load is not None:
             self._load.stop()
 
 
 class _Shares:
-    """How many calls each node took since the beginning; those that a registry no longer lists are remembered."""
+    """Counts the calls that each node took since `begin`, including nodes that have left the registry since."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -178,17 +182,19 @@ def _taken(node: Node) -> int:
     return node.statistics.successes + node.statistics.failures
 
 
-def _client(target: Target, *, spins: bool) -> Client:
-    """A client without retries: one call is one call."""
+def _client(target: BenchTarget, *, spins: bool) -> Client:
+    """Make a client without retries, so that each call is one request."""
     return rpcfw.connect(
         target.url,
         middleware=(),
-        options=ConnectionOptions(pool_size=target.connections, spin_turns=DEFAULT_TURNS if spins else 0),
+        options=ConnectionOptions(
+            pool_size=target.connections, busy_poll_turns=DEFAULT_TURNS if spins else 0
+        ),
         transports=transports_of(*target.tls, target.url),
     )
 
 
-def _prepared(target: Target, client: Client) -> tuple[Stub, MethodSpec, tuple[Any, ...]]:
+def _prepared(target: BenchTarget, client: Client) -> tuple[Stub, MethodSpec, tuple[Any, ...]]:
     stub: Any
     if target.interface is None:
         spec = service_from_schema(target.schema)
@@ -204,26 +210,28 @@ def _prepared(target: Target, client: Client) -> tuple[Stub, MethodSpec, tuple[A
 
 
 def _grace_s(timeout_s: float | None, method: MethodSpec) -> float:
-    """How long calls in progress are waited for at the end."""
+    """How many seconds to wait for calls in progress at the end."""
     if timeout_s is None and method.kind.streams_out:
         return GRACE_S
     return (timeout_s or DEFAULT_TIMEOUT_S) + _MARGIN_S
 
 
-def _call(stub: Stub, method: MethodSpec, arguments: tuple[Any, ...]) -> Callable[[Tally], Awaitable[object]]:
+def _call(
+    stub: Stub, method: MethodSpec, arguments: tuple[Any, ...]
+) -> Callable[[Results], Awaitable[object]]:
     if not method.kind.streams_out:
         return lambda _: stub._call(method, arguments)
 
-    async def read(tally: Tally) -> None:
+    async def read(results: Results) -> None:
         items: Any = stub._stream(method, arguments)
         async with contextlib.aclosing(items):
             async for _ in items:
-                tally.items += 1
+                results.items += 1
 
     return read
 
 
-async def _keep_telling(load: Load, tell: Callable[[Tally], None], every_s: float) -> None:
+async def _keep_telling(load: Load, tell: Callable[[Results], None], every_s: float) -> None:
     while True:
         await asyncio.sleep(every_s)
         tell(load.measure())

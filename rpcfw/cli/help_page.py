@@ -1,7 +1,7 @@
-"""Help and usage errors, laid out for terminals of any width: names of options and lines to copy are never cut.
+"""Help pages and usage errors that fit terminals of any width. Option names and example lines are never cut.
 
-Typer's own layout is a table that cuts what it has no room for. Where there is little room, the words about an option
-stand below its name here.
+Typer's own layout is a table that truncates what does not fit. Here the description of an option moves below its name
+if the terminal is narrow.
 """
 
 from __future__ import annotations
@@ -20,42 +20,45 @@ from rpcfw.cli.output import Exit, reporting, say, to_json
 
 _MAX_WIDTH = 100
 _MIN_WORDS = 36
-"""Columns that the words about an option need to stand beside its name."""
+"""The narrowest column for descriptions. With less room, they go below the option names."""
 _USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
-"""Typer exports only some of the errors that derive from it."""
+"""The base class of all usage errors, which Typer does not export."""
 
 
 class Command(TyperCommand):
-    """A command with such a page."""
+    """A command with this kind of help page."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Write the page."""
         formatter.write("\n".join(_page(self, ctx)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """Options and arguments as they are typed."""
+        """The options and arguments for the usage line."""
         return ["[OPTIONS]", *(_as_typed(one) for one in self.get_params(ctx) if _is_argument(one))]
 
 
 class Group(TyperGroup):
-    """A command of commands. Of a value that cannot be read it tells the value too, which Typer does not always."""
+    """A command with subcommands.
+
+    For a value that cannot be read it also reports the value, which Typer does not always do.
+    """
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Write the page."""
         formatter.write("\n".join(_page(self, ctx)))
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command that is named."""
+        """Run the chosen subcommand."""
         try:
             return super().invoke(ctx)
         except typer.BadParameter as error:
-            told: Any = getattr(error.__cause__, "errors", None)  # pydantic's
+            told: Any = getattr(error.__cause__, "errors", None)  # the details of a pydantic error
             value = told()[0].get("input") if told is not None else None
             if isinstance(value, str) and repr(value) not in error.message:
                 error.message = f"{value!r}: {error.message[:1].lower()}{error.message[1:]}"
             raise
 
-    def main(  # as Typer has it
+    def main(  # the signature is Typer's
         self,
         args: Any = None,
         prog_name: str | None = None,
@@ -64,7 +67,7 @@ class Group(TyperGroup):
         windows_expand_args: bool = True,
         **extra: Any,
     ) -> Any:
-        """Run what was typed, and end the process; wrong usage is told as all other errors are."""
+        """Run the command line and end the process. Usage errors are reported like all other errors."""
         try:
             code = super().main(args, prog_name, complete_var, False, windows_expand_args, **extra)
         except typer.Abort:
@@ -81,9 +84,9 @@ class Group(TyperGroup):
 
 
 def _tell(error: Any, *, as_json: bool) -> NoReturn:
-    """End the process for what was typed wrongly."""
+    """Report a usage error and end the process."""
     if type(error).__name__ == "NoArgsIsHelpError":
-        with reporting():  # a pipe that is closed is no error
+        with reporting():  # ignores a closed pipe
             typer.echo(error.format_message())
         raise SystemExit(Exit.USAGE)
     message = error.format_message().removesuffix(".")
@@ -120,7 +123,7 @@ def _page(command: Any, ctx: Any) -> Iterator[str]:
 
 
 def _paragraphs(text: str, width: int) -> Iterator[str]:
-    """Paragraphs broken anew. What is indented, as examples are, keeps its lines, to be copied."""
+    """Wrap paragraphs. Indented lines, such as examples, stay as they are, so that they can be copied."""
     for paragraph in textwrap.dedent(text).strip().split("\n\n") if text else ():
         yield ""
         flowing: list[str] = []
@@ -149,7 +152,7 @@ def _is_argument(parameter: Any) -> bool:
 
 
 def _as_typed(argument: Any) -> str:
-    """An argument as the usage line has it; brackets are part of what its command calls it."""
+    """An argument as the usage line shows it. Brackets are part of its metavar."""
     return str(argument.metavar or argument.name.upper())
 
 
@@ -173,5 +176,5 @@ def _words(parameter: Any) -> str:
 
 
 def _strong(text: str) -> str:
-    """Bold in a terminal; what is printed elsewhere loses it again."""
+    """Bold text. The style is removed again where the output is no terminal."""
     return text if "NO_COLOR" in os.environ else typer.style(text, bold=True)

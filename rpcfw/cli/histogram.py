@@ -1,7 +1,8 @@
 """A histogram of positive numbers of any size, such as latencies: bounded memory, three significant digits, mergeable.
 
-Buckets are log-linear, 1,024 to each power of two, as in Gil Tene's HdrHistogram. A bucket's number is the upper half
-of the value's IEEE 754 form, which is log-linear already: no range to choose beforehand, no logarithm per value.
+Buckets are log-linear, 1,024 for each power of two, as in Gil Tene's HdrHistogram. The number of a bucket is the upper
+half of the value's IEEE 754 form, which is log-linear already. So no range has to be chosen in advance, and recording
+needs no logarithm. The `hdrhistogram` package wants a range of whole numbers and ships a C extension.
 """
 
 from __future__ import annotations
@@ -16,16 +17,18 @@ from itertools import accumulate
 from typing import NamedTuple
 
 _DROPPED_BITS = 42
-"""Of the 52 bits of a double's fraction 10 are kept."""
+"""A double has 52 bits of fraction; 10 of them are kept."""
 _FOLDED_AT = 128
-"""So many values are put into buckets together, which is cheaper. It takes 20 microseconds; a pause of more would show
-in what is measured."""
+"""Number of values that are put into buckets at once, which is cheaper than one by one.
+
+It takes 20 microseconds; a longer pause would distort the measurement.
+"""
 MAX_RELATIVE_ERROR = 1 / 2048
-"""Of a percentile, which is told as the middle of its bucket: 0.05 %."""
+"""Of a percentile, which is reported as the middle of its bucket: 0.05 %."""
 
 
 class Bucket(NamedTuple):
-    """So many values are at least `low` and less than `high`."""
+    """The number of values that are at least `low` and less than `high`."""
 
     low: float
     high: float
@@ -43,17 +46,17 @@ class Histogram:
 
     def __init__(self) -> None:
         self._buckets: Counter[int] = Counter()
-        self._recent = array("d")  # not in a bucket yet
+        self._recent = array("d")  # not put into buckets yet
         self._min, self._max, self._total = math.inf, 0.0, 0.0
 
     def record(self, value: float) -> None:
-        """Count a value, which is finite and not negative."""
+        """Count a value, which has to be finite and not negative."""
         self._recent.append(value)
         if len(self._recent) >= _FOLDED_AT:
             self._fold()
 
     def merge(self, other: Histogram) -> None:
-        """Count what the other one has counted as well."""
+        """Add the values of another histogram."""
         self._fold()
         other._fold()
         self._buckets.update(other._buckets)
@@ -62,32 +65,34 @@ class Histogram:
 
     @property
     def count(self) -> int:
-        """How many values were recorded."""
+        """Number of values recorded."""
         self._fold()
         return self._buckets.total()
 
     @property
     def min(self) -> float:
-        """The least value, 0 where there is none."""
+        """The smallest value; 0 if there is none."""
         return self._min if self.count else 0.0
 
     @property
     def max(self) -> float:
-        """The greatest value, 0 where there is none."""
+        """The largest value; 0 if there is none."""
         self._fold()
         return self._max
 
     @property
     def mean(self) -> float:
-        """The sum by the count, 0 where there is none."""
+        """The average; 0 if there is none."""
         return self._total / (self.count or 1)
 
     def percentile(self, percent: float) -> float:
-        """The least value that so many percent of all are at most (nearest rank); 0 where there is none."""
+        """The smallest value that is not exceeded by this percentage of all values (nearest rank); 0 if there is
+        none.
+        """
         return self.percentiles(percent)[0]
 
     def percentiles(self, *percents: float) -> list[float]:
-        """Several of them at once."""
+        """Several percentiles at once."""
         self._fold()
         numbers = sorted(self._buckets)
         if not numbers:
@@ -95,9 +100,8 @@ class Histogram:
         ranks = list(accumulate(map(self._buckets.__getitem__, numbers)))
         found = []
         for percent in percents:
-            rank = max(
-                1, math.ceil(round(percent / 100 * ranks[-1], 6))
-            )  # 99.9 % of 1,000 are 999, not 1,000
+            # 99.9 % of 1,000 are 999, not 1,000
+            rank = max(1, math.ceil(round(percent / 100 * ranks[-1], 6)))
             if rank in (1, ranks[-1]):
                 found.append(self._min if rank == 1 else self._max)
                 continue
@@ -106,7 +110,7 @@ class Histogram:
         return found
 
     def buckets(self) -> Iterator[Bucket]:
-        """Those that are not empty, in order."""
+        """The buckets that are not empty, in ascending order."""
         self._fold()
         for number in sorted(self._buckets):
             yield Bucket(_edge(number), _edge(number + 1), self._buckets[number])
@@ -116,7 +120,7 @@ class Histogram:
         if not recent:
             return
         least, greatest, total = min(recent), max(recent), math.fsum(recent)
-        if not (least >= 0.0 and total < math.inf):  # as a NaN is neither
+        if not (least >= 0.0 and total < math.inf):  # also true for NaN
             raise ValueError(
                 f"{least!r} to {greatest!r}: values that are finite and not negative are counted"
             )
@@ -127,6 +131,6 @@ class Histogram:
 
 
 def _edge(number: int) -> float:
-    """Where a bucket begins."""
+    """The lower bound of a bucket."""
     edge: float = struct.unpack("=d", struct.pack("=Q", number << _DROPPED_BITS))[0]
     return edge

@@ -1,7 +1,7 @@
-"""The items of a stream that a command sends, as they come from stdin or a file.
+"""Reading the items of a stream that a command sends, from stdin or a file.
 
-A stream of text takes plain lines, all others a JSON value a line. Text that a program printed as JSON is taken as
-such: the first line decides, so that no line is read in another way than those before it.
+A stream of text takes plain lines; all other streams take one JSON value per line. If the first line of a text stream
+is a JSON string, all lines are read as JSON, so that the output of another program can be piped in.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from rpcfw.interface import Schema
 from rpcfw.text_input import TextError, json_of, lines_of
 
 _AHEAD = 64
-"""Lines read before the server has taken those before them."""
+"""Number of lines read ahead of the server."""
 _PIECE_BYTES = 64 * 1024
 Read = Callable[[int], bytes]
 
 
 class ItemInput:
-    """Where the items of a call's stream come from.
+    """The source of a stream's items.
 
     Args:
         name: for errors: ``stdin``, or the path of the file.
-        opened: gives the open file, in a thread of its own.
-        raw: take lines of text as they are, also in quotes, and bytes in pieces of any size.
+        opened: opens the file. It is called in a thread.
+        raw: send lines of text unchanged, even in quotes, and bytes in chunks of any size.
     """
 
     def __init__(self, name: str, opened: Callable[[], AbstractContextManager[Any]], *, raw: bool) -> None:
@@ -44,20 +44,20 @@ class ItemInput:
     @classmethod
     def of_stdin(cls, *, raw: bool) -> ItemInput:
         """This process's stdin."""
-        # Without the buffer, whose lock the interpreter would wait for at its end while a terminal says nothing.
+        # Without the buffer: at exit, the interpreter would wait for its lock as long as a terminal sends nothing.
         source: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
         return cls("stdin", lambda: contextlib.nullcontext(source), raw=raw)
 
     @classmethod
     def of_file(cls, path: str, *, raw: bool) -> ItemInput:
-        """A file, or a pipe with a name. Raises ValueProblem when there is none."""
+        """A file or a named pipe. Raises ValueProblem if it does not exist."""
         file = Path(path).expanduser()
         if not file.exists() or file.is_dir():
             raise ValueProblem(f"@{path}: no such file; name a file after the @")
         return cls(path, lambda: io.FileIO(file), raw=raw)
 
     def items(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
-        """The items, as they cross the wire. Reading raises CommandError naming the line that does not fit."""
+        """The items as they are sent. Iterating raises CommandError naming the line that does not fit."""
         if self._name == "stdin" and sys.stdin.isatty():
             form = "line of text" if _is_text(schema) else "JSON value per line"
             say(f"reading items from this terminal, one {form}; end with Ctrl-D")
@@ -70,9 +70,10 @@ class ItemInput:
         return self._values(reader, schema, self._lines())
 
     async def _texts(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
-        """Plain lines, or JSON texts if the first line is one."""
+        """Read plain lines, or JSON strings if the first line is one."""
         is_first = True
-        empty = 0  # the end of the last line looks like one more, so an empty one waits for the next
+        # the text after the last line break is an empty line too, so report one only when another line follows
+        empty = 0
         async with contextlib.aclosing(self._lines()) as lines:  # type: ignore[type-var]  # a generator
             async for number, line in lines:
                 if not line:
@@ -96,7 +97,7 @@ class ItemInput:
         lines: AsyncIterator[tuple[int, str]],
         first: tuple[int, str] | None = None,
     ) -> AsyncIterator[Any]:
-        """JSON values, a line each; empty lines are passed over."""
+        """Read one JSON value per line. Empty lines are skipped."""
         if first is not None:
             yield self._value(reader, schema, *first)
         async for number, line in lines:
@@ -109,7 +110,7 @@ class ItemInput:
         except TextError as error:
             fix = "write one value per line, text in double quotes"
             if _is_text(schema):
-                fix = "the first line is, so all are read so; --raw-input takes each line as it is"
+                fix = "the first line is, so all have to be; --raw-input sends each line as text"
             message = f"line {number} of {self._name} is not JSON ({error.reason}); {fix}"
             raise CommandError(message, Exit.USAGE) from None
         except ValueProblem as problem:
@@ -122,13 +123,17 @@ class ItemInput:
             yield number, line
 
     async def _read(self, parts_of: Callable[[Read], Iterator[Any]]) -> AsyncIterator[Any]:
-        """Parts as they come. A thread reads, since files, pipes and terminals have no other way in common."""
+        """Yield parts as they arrive.
+
+        A thread reads, because nothing else works for files, pipes and terminals alike.
+        """
         loop = asyncio.get_running_loop()
         parts: asyncio.Queue[tuple[Any, CommandError | None]] = asyncio.Queue()
         room = threading.Semaphore(_AHEAD)
 
         def read() -> None:
-            with contextlib.suppress(RuntimeError, ValueError):  # the loop is closed: nobody wants the rest
+            # the loop is closed, so nothing reads the rest
+            with contextlib.suppress(RuntimeError, ValueError):
                 end = CommandError("")
                 try:
                     with self._opened() as file:

@@ -1,9 +1,9 @@
-"""Load on a server: calls made in a closed or an open loop, and the tally of how they went.
+"""Generating load: makes calls in a closed or an open loop, and records the results.
 
-Closed: so many calls are always in progress, so a server that stalls is asked less, and what a stall would have cost
-those who did not ask is not seen. Open: calls begin at their times whatever happens, and the latency of each counts
-from then, as in Gil Tene's wrk2: no coordinated omission. What a call is, and what is made of the tally, is decided
-elsewhere.
+In a closed loop, a fixed number of calls is always in progress. A server that stalls then gets fewer calls, and the
+results hide what the stall would have cost other callers. In an open loop, calls start at fixed times whatever the
+server does, and the latency of each counts from its start time. That avoids coordinated omission, as Gil Tene's wrk2
+does. How a call is made, and how results are shown, is decided elsewhere.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
-from rpcfw.cli.tally import Tally
+from rpcfw.cli.results import Results
 from rpcfw.errors import Code, Origin, RpcError
 
 HOPELESS = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED)
-"""When the first call ends so, the others would as well."""
+"""If the first call fails with one of these, all others would as well."""
 _MAX_BURST = 64
-"""So many calls begin at most before the loop turns: who is late must still hear the replies."""
+"""Most calls to start before the loop turns, so that a generator that is behind still reads replies."""
 _PAUSE_S = 0.01
-"""Who cannot connect fails at once, and need not do so a hundred thousand times a second."""
+"""Pause after a call that never left the client, so that failed connections do not repeat 100,000 times a second."""
 _COARSE_S = 0.002
-"""Loops wake to the millisecond only: what is nearer than this is waited for by turning the loop."""
+"""Event loops wake up with a precision of a millisecond. Shorter waits are done by turning the loop."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """How much is called, and when. It ends after so many calls or seconds, or at the first of both.
+    """How many calls to make, and when. A load ends after `seconds` or `calls`, whichever comes first.
 
     Attributes:
-        in_flight: closed loop: calls in progress all the time; open loop: the most there may be.
-        rate: open loop: calls that begin in a second; None for the closed one.
-        seconds: no call begins later.
-        calls: no more begin than these.
-        phase: open loop: the part of an interval that passes before the first call, from 0 to 1.
+        in_flight: closed loop: number of calls always in progress; open loop: the maximum.
+        rate: open loop: calls started per second; None for a closed loop.
+        seconds: no call starts later.
+        calls: the number of calls.
+        phase: open loop: delay of the first call, as a fraction of the interval, from 0 to 1.
     """
 
     in_flight: int
@@ -48,7 +48,7 @@ class Plan:
 
     @property
     def scheduled(self) -> int | None:
-        """Open loop: how many calls are to begin."""
+        """Open loop: the number of calls that should start."""
         if self.rate is None:
             return None
         in_time = (
@@ -58,24 +58,24 @@ class Plan:
 
 
 class Clock(Protocol):
-    """Time as a load needs it: finer than a loop's own."""
+    """A clock that is more precise than the event loop's."""
 
     def now(self) -> float:
-        """Seconds, never going back."""
+        """Monotonic time in seconds."""
         ...
 
     async def wait(self, seconds: float) -> None:
-        """Let the loop turn, for no longer than this; it may be much less."""
+        """Let the loop turn, for at most this time and possibly much less."""
         ...
 
 
 class WallClock:
-    """The machine's. Its last milliseconds before a time are spent turning the loop, which takes the processor."""
+    """The machine's clock. It spends the last milliseconds of a wait turning the loop, which uses the processor."""
 
     now = staticmethod(time.perf_counter)
 
     async def wait(self, seconds: float) -> None:
-        """Sleep while the time is far, else let the loop turn once."""
+        """Sleep if the time is long, else let the loop turn once."""
         await asyncio.sleep(seconds - _COARSE_S if seconds > _COARSE_S else 0)
 
 
@@ -83,25 +83,25 @@ class Load:
     """One run of a plan.
 
     Args:
-        call: makes a call, and counts in the tally what only it knows of, such as the items of a stream.
-        plan: how many, and when.
-        clock: the machine's unless given.
-        grace_s: how long calls in progress are waited for when the seconds of the plan are over; those that are left
-            then are given up, and counted as unfinished. Without seconds the last call is waited for however long.
+        call: makes a call, and records in the results what only it knows, such as the items of a stream.
+        plan: the number of calls, and when they start.
+        clock: by default the machine's.
+        grace_s: seconds to wait for calls in progress after the end of `plan.seconds`. Calls that take longer are
+            cancelled and counted as unfinished. If the plan has no `seconds`, there is no limit.
 
     Attributes:
-        tally: of the calls so far.
+        results: of the calls so far.
     """
 
     def __init__(
         self,
-        call: Callable[[Tally], Awaitable[object]],
+        call: Callable[[Results], Awaitable[object]],
         plan: Plan,
         clock: Clock | None = None,
         *,
         grace_s: float = math.inf,
     ) -> None:
-        self.tally = Tally()
+        self.results = Results()
         self._call = call
         self._plan = plan
         self._clock = clock or WallClock()
@@ -115,10 +115,10 @@ class Load:
         self._refusal: RpcError | None = None
 
     async def run(self) -> None:
-        """Make the calls, and wait for those in progress at the end, but no longer than the grace.
+        """Make the calls, and wait for those in progress at the end, at most for the grace period.
 
         Raises:
-            RpcError: the first call was refused for a reason that holds for all of them; see `HOPELESS`.
+            RpcError: the first call was refused for a reason that applies to all; see `HOPELESS`.
         """
         self._cpu_began_s = time.process_time()
         self._began = self._clock.now()
@@ -142,18 +142,18 @@ class Load:
             raise self._refusal
 
     def stop(self) -> None:
-        """Begin no more calls and give up those in progress, which are counted as unfinished. `run` returns."""
+        """Start no more calls, and cancel those in progress, which count as unfinished. `run` then returns."""
         self._begin_no_more()
         self._cut_off()
 
-    def measure(self) -> Tally:
-        """The tally, with the times until now."""
-        self.tally.elapsed_s = self._clock.now() - self._began
-        self.tally.cpu_s = time.process_time() - self._cpu_began_s
-        return self.tally
+    def measure(self) -> Results:
+        """Update the elapsed times in the results, and return them."""
+        self.results.elapsed_s = self._clock.now() - self._began
+        self.results.cpu_s = time.process_time() - self._cpu_began_s
+        return self.results
 
     async def _settle(self, until: float) -> bool:
-        """Wait for what runs, until that time of the clock at most; whether all has ended."""
+        """Wait for the calls in progress, at most until this time of the clock. Returns whether all have ended."""
         while self._running:
             left_s = until - self._clock.now()
             if left_s <= 0:
@@ -165,27 +165,28 @@ class Load:
         return True
 
     async def _caller(self) -> None:
-        """Closed loop: a call after the other."""
-        clock, tally = self._clock.now, self.tally
-        record, call = tally.latencies.record, self._call
+        """Closed loop: make one call after the other."""
+        clock, results = self._clock.now, self.results
+        record, call = results.latencies.record, self._call
         while self._left > 0 and not self._stopped:
             started = clock()
             if started >= self._ends_at:
                 return
             self._left -= 1
             try:
-                await call(tally)
+                await call(results)
             except Exception as error:
                 self._failed(error, clock() - started)
-                await self._clock.wait(_PAUSE_S if _never_left(error) else 0)  # it may not have waited at all
+                # the call may have failed without waiting at all
+                await self._clock.wait(_PAUSE_S if _never_left(error) else 0)
             except asyncio.CancelledError:
-                tally.unfinished += 1
+                results.unfinished += 1
                 raise
             else:
                 record(clock() - started)
 
     async def _keep_schedule(self, rate: float) -> None:
-        """Open loop: begin each call at its time."""
+        """Open loop: start each call at its time."""
         clock, total = self._clock, self._plan.scheduled or 0
         began, number = self._began + self._plan.phase / rate, 0
         while number < total and not self._stopped:
@@ -194,32 +195,32 @@ class Load:
             if due > now:
                 await clock.wait(due - now)
                 continue
-            over = math.floor((now - began) * rate)  # the last one that is due, but for rounding
+            over = math.floor((now - began) * rate)  # the last call that is due, apart from rounding
             upto = min(total, number + _MAX_BURST, max(over, number) + 1)
             for late in range(number, upto):
                 if len(self._running) < self._plan.in_flight:
                     self._start(self._scheduled(began + late / rate))
                 else:
-                    self.tally.not_started += 1
+                    self.results.not_started += 1
             number = upto
             await asyncio.sleep(0)
 
     async def _scheduled(self, due: float) -> None:
-        clock, tally = self._clock.now, self.tally
-        tally.delays.record(max(clock() - due, 0.0))
+        clock, results = self._clock.now, self.results
+        results.delays.record(max(clock() - due, 0.0))
         try:
-            await self._call(tally)
+            await self._call(results)
         except Exception as error:
             self._failed(error, clock() - due)
         except asyncio.CancelledError:
-            tally.unfinished += 1
+            results.unfinished += 1
             raise
         else:
-            tally.latencies.record(max(clock() - due, 0.0))
+            results.latencies.record(max(clock() - due, 0.0))
 
     def _failed(self, error: Exception, took_s: float) -> None:
-        first = not self.tally.errors and not self.tally.latencies.count
-        self.tally.fail(error, took_s)
+        first = not self.results.errors and not self.results.latencies.count
+        self.results.fail(error, took_s)
         if first and isinstance(error, RpcError) and error.code in HOPELESS:
             self._refusal = error
             self._begin_no_more()
@@ -232,7 +233,7 @@ class Load:
     def _begin_no_more(self) -> None:
         self._stopped = True
         if self._pacing is not None:
-            self._pacing.cancel()  # the next call may be due in an hour
+            self._pacing.cancel()  # the next call may start in an hour
 
     def _cut_off(self) -> None:
         for task in self._running:
@@ -240,7 +241,7 @@ class Load:
 
 
 def share(plan: Plan, parts: int) -> list[Plan]:
-    """A plan for each of several processes; together they do what the plan says."""
+    """Divide a plan among several processes."""
     return [
         dataclasses.replace(
             plan,

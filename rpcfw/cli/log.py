@@ -1,4 +1,4 @@
-"""The log of commands that serve: a line for each record, whatever clients have put into it."""
+"""Logging for commands that serve: one line per record, whatever text clients have sent."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ def start_logging() -> None:
 
 
 class LineFormatter(logging.Formatter):
-    """Keeps a record within its line. Tracebacks follow indented, so that none of their lines passes for a record."""
+    """Keeps each record on one line. Tracebacks follow indented, so that none of their lines looks like a record."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The record as it is written."""
-        known, record.exc_text = record.exc_text, None  # which another formatter has kept there
+        """Format a record."""
+        known, record.exc_text = record.exc_text, None  # another formatter has cached its own text there
         try:
             return super().format(record)
         finally:
             record.exc_text = known
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # logging's name
-        """The line itself."""
+    def formatMessage(self, record: logging.LogRecord) -> str:  # the name is given by logging
+        """The line of a record."""
         return as_line(super().formatMessage(record))
 
-    def formatException(self, ei: object) -> str:  # logging's name
+    def formatException(self, ei: object) -> str:  # the name is given by logging
         """The traceback of the record's exception."""
         return textwrap.indent(as_text(super().formatException(ei)), "  ")  # type: ignore[arg-type]
 
-    def formatStack(self, stack_info: str) -> str:  # logging's name
+    def formatStack(self, stack_info: str) -> str:  # the name is given by logging
         """The stack where it was logged."""
         return textwrap.indent(as_text(stack_info), "  ")

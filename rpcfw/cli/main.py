@@ -1,4 +1,4 @@
-"""The `rpcfw` command: which commands there are. What each takes is in `rpcfw.cli.commands`."""
+"""The `rpcfw` command with its subcommands. Their arguments and options are in `rpcfw.cli.commands`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Options of the command as a whole; its help is that of `app`."""
+    """The options of `rpcfw` itself. Its help text is that of `app`."""
 
 
 _COMMANDS: dict[str, Callable[..., None]] = {
@@ -61,9 +61,7 @@ app.add_typer(sim.app, name="sim")
 
 
 def main() -> None:
-    """The console script."""
-    if isinstance(
-        sys.stdout, io.TextIOWrapper
-    ):  # a terminal or locale that lacks a letter is no reason to fail
+    """The entry point of the console script."""
+    if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the locale lacks instead of failing
         sys.stdout.reconfigure(errors="backslashreplace")
     app(prog_name="rpcfw")

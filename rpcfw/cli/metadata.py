@@ -1,7 +1,7 @@
-"""What a command sends beside the arguments, as it was typed: ``name=value``, ``name=@FILE``, and a bearer token.
+"""The metadata that a command sends with its calls: ``name=value``, ``name=@FILE``, and a bearer token.
 
-A token need not stand on the command line, where other users of the host can read it: it comes from a file or from the
-environment. Values are never printed, neither by errors nor in command lines to copy.
+Other users of the host can read command lines, so a token may come from a file or the environment instead. Values are
+never printed, neither in errors nor in suggested command lines.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from rpcfw.cli.output import CommandError, Exit, say
 from rpcfw.text_input import TextError, text_of
 
 AUTHORIZATION = "authorization"
-"""The name under which credentials travel, as in HTTP and gRPC."""
-TOKEN_VARIABLE = "RPCFW_TOKEN"  # a name, no token
+"""The metadata name for credentials, as in HTTP and gRPC."""
+TOKEN_VARIABLE = "RPCFW_TOKEN"  # the name of a variable, not a secret
 _BEARER = "Bearer "
 _SHOWN = 8
-"""Characters that an error shows of what may hold a secret."""
+"""Number of characters that an error shows of a value that may be secret."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TypedMetadata:
-    """Metadata, and the options that say the same again.
+    """Metadata, and the options that produce it.
 
     Attributes:
         values: by lower-case name.
-        options: as a command line to copy has them, with ``...`` for each value that was typed.
+        options: for a command line that the user can copy. Each value that was typed is replaced by ``...``.
     """
 
     values: Mapping[str, str] = dataclasses.field(repr=False)
@@ -37,14 +37,14 @@ class TypedMetadata:
 
 
 def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> TypedMetadata:
-    """What ``--metadata`` and ``--token-file`` say, else the token of the environment.
+    """Read ``--metadata`` and ``--token-file``. Without the latter, the token comes from the environment.
 
     Args:
-        pairs: ``name=value`` or ``name=@FILE`` each; the last one of a name counts.
-        token_file: of a bearer token; None for that of the environment, if there is one.
+        pairs: ``name=value`` or ``name=@FILE`` each. The last one of a name counts.
+        token_file: a file with a bearer token; None for the token in the environment, if there is one.
 
     Raises:
-        CommandError: one of them cannot be read. The message does not have its value.
+        CommandError: one of them cannot be read. The message does not show its value.
     """
     values, options = _token(token_file)
     for pair in pairs:
@@ -55,7 +55,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
             raise CommandError(f"--metadata {shown!r} is not key=value, such as trace=7", Exit.USAGE)
         try:
             pair.encode()
-        except UnicodeEncodeError:  # it has surrogates, for bytes that Python could not decode
+        except UnicodeEncodeError:  # it has surrogates, Python's form of bytes that are not UTF-8
             message = f"--metadata {name}=... is not UTF-8; set terminal and locale to UTF-8"
             raise CommandError(message, Exit.USAGE) from None
         content = _content(name, text)
@@ -65,7 +65,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
 
 
 def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
-    """The bearer token of a file, else of the environment, as metadata and as options."""
+    """The bearer token from a file or the environment, as metadata and as options."""
     if file is None:
         token, where, options = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE, list[str]()
         if not token.strip():
@@ -81,7 +81,9 @@ def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
 
 
 def _content(name: str, text: str) -> str | None:
-    """What the file holds that a value names, without the end of its last line; None where the value is meant."""
+    """The content of the file that ``@FILE`` names, without its last line break; None if the text is the value
+    itself.
+    """
     if not text.startswith("@"):
         return None
     file = Path(text[1:]).expanduser()

@@ -1,7 +1,8 @@
-"""`rpcfw run --metrics`: the page that Prometheus reads, of one process, or of a supervisor for all its workers.
+"""`rpcfw run --metrics`: the page for Prometheus, for one process or for all workers of a supervisor.
 
-Each worker has a Unix socket that gives all its metrics to each connection. The supervisor reads them when it is read
-itself, and adds a label with the worker's number: so every counter belongs to one process, and begins anew with it.
+Each worker sends its metrics to every connection on its Unix socket. When Prometheus reads the supervisor's page, the
+supervisor reads these sockets and labels each sample with the worker's number. So every counter belongs to one process,
+and starts again at zero with the next one.
 """
 
 from __future__ import annotations
@@ -23,15 +24,19 @@ if TYPE_CHECKING:
     import rpcfw
 
 PATIENCE_S = 3.0
-"""A worker that does not answer by then is left out, and told to be down."""
+"""Seconds that a worker has to answer. After that it is left out and reported as down."""
 
 
 @contextlib.asynccontextmanager
 async def page(listen: str, workers: Path | None = None) -> AsyncIterator[None]:
-    """Serve the metrics of this process, or those of workers by their sockets in a folder; nothing without `listen`.
+    """Serve the metrics page while the context lasts. Without `listen`, do nothing.
+
+    Args:
+        listen: host and port.
+        workers: the folder with the sockets of workers; None to serve the metrics of this process.
 
     Raises:
-        CommandError: nobody can listen there, or a library is missing.
+        CommandError: the address cannot be used, or a library is missing.
     """
     if not listen:
         yield
@@ -39,7 +44,9 @@ async def page(listen: str, workers: Path | None = None) -> AsyncIterator[None]:
     try:
         from rpcfw.telemetry import MetricsPage
 
-        shown = MetricsPage(listen) if workers is None else MetricsPage(listen, lambda: gathered(workers))
+        shown = (
+            MetricsPage(listen) if workers is None else MetricsPage(listen, lambda: collect_metrics(workers))
+        )
     except ValueError as error:
         raise CommandError(f"--metrics {error}", Exit.USAGE) from error
     except ImportError as error:
@@ -54,7 +61,7 @@ async def page(listen: str, workers: Path | None = None) -> AsyncIterator[None]:
 
 
 def observe(server: rpcfw.Server) -> None:
-    """Count the calls of a server that has not started."""
+    """Record metrics of a server that has not started yet."""
     try:
         from rpcfw.telemetry import PrometheusMetrics
     except ImportError as error:
@@ -64,25 +71,25 @@ def observe(server: rpcfw.Server) -> None:
 
 @contextlib.contextmanager
 def sockets() -> Iterator[Path]:
-    """A folder for the sockets of workers, for this user alone."""
+    """A temporary folder for the sockets of workers, which only this user can read."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-") as folder:
         yield Path(folder)
 
 
 @contextlib.asynccontextmanager
-async def told_at(path: str) -> AsyncIterator[None]:
-    """Give the metrics of this worker to each connection on a Unix socket; nothing without a path."""
+async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
+    """Send the metrics of this worker to each connection on a Unix socket. Without a path, do nothing."""
     if not path:
         yield
         return
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)  # that of the worker before this one
+        os.unlink(path)  # left by the previous worker of this number
 
     async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         from prometheus_client import REGISTRY
 
         with contextlib.suppress(ConnectionError):
-            families = [_told(metric) for metric in REGISTRY.collect()]
+            families = [_as_plain_data(metric) for metric in REGISTRY.collect()]
             writer.write(await asyncio.to_thread(lambda: json.dumps(families).encode()))
             await writer.drain()
         writer.close()
@@ -94,18 +101,20 @@ async def told_at(path: str) -> AsyncIterator[None]:
         server.close()
 
 
-def _told(metric: Metric) -> list[Any]:
+def _as_plain_data(metric: Metric) -> list[Any]:
     samples = [[sample.name, sample.labels, sample.value] for sample in metric.samples]
     return [metric.name, metric.documentation, metric.type, metric.unit, samples]
 
 
-async def gathered(folder: Path) -> Iterable[Metric]:
-    """The metrics of all workers, each sample with the label ``worker``."""
+async def collect_metrics(folder: Path) -> Iterable[Metric]:
+    """Collect the metrics of all workers. Each sample gets the label ``worker``."""
     from prometheus_client.core import GaugeMetricFamily, Metric
 
     paths = [folder / name for name in sorted(os.listdir(folder), key=int)]
     answers = await asyncio.gather(*map(_read, paths))
-    up = GaugeMetricFamily("rpcfw_worker_up", "Whether a worker told its metrics.", labels=["worker"])
+    up = GaugeMetricFamily(
+        "rpcfw_worker_up", "Whether a worker answered with its metrics.", labels=["worker"]
+    )
     found: dict[str, Metric] = {up.name: up}
     for path, families in zip(paths, answers, strict=True):
         up.add_metric([path.name], families is not None)
@@ -119,7 +128,7 @@ async def gathered(folder: Path) -> Iterable[Metric]:
 
 
 async def _read(path: Path) -> list[Any] | None:
-    """What a worker tells; None when it does not."""
+    """Read the metrics of one worker; None if it does not answer."""
     try:
         async with asyncio.timeout(PATIENCE_S):
             reader, writer = await asyncio.open_unix_connection(path)

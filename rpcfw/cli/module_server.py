@@ -1,7 +1,8 @@
-"""The `rpcfw.Server` that a module makes: what ``rpcfw run app.py`` serves, with its middleware and its limits.
+"""Finding the `rpcfw.Server` that a module creates, so that ``rpcfw run app.py`` serves it with its middleware and
+limits.
 
-A module may also give middleware to a server that its import does not make, in a function or under ``__main__``. Its
-classes alone would then be served without, so that is looked up in its source.
+A module may also create its server in a function or under ``__main__``, where importing it does not reach. Serving only
+its classes would then silently drop the middleware, so the source is searched for that.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ _LISTS = ("middleware", "middlewares")
 
 
 def server_of(module: ModuleType) -> tuple[str, Server] | None:
-    """The server at the top level of a module, its own or an imported one, with its name; None where there is none.
+    """Find the server at the top level of a module, defined there or imported. Returns it with its name; None if there
+    is none.
 
     Raises:
         CommandError: there are several.
@@ -39,16 +41,21 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
     return next(iter(found.values()), None)
 
 
-def left_out(module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")) -> str:
-    """What a module has for its services that is not part of a server at its top level, and where; else empty.
+def dropped_settings(
+    module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")
+) -> str:
+    """Find middleware, observers or a lifespan that serving the module's classes alone would drop.
 
     Args:
-        module: it was imported.
-        kinds: the arguments of `rpcfw.serve` that count.
+        module: the imported module.
+        kinds: the arguments of `rpcfw.serve` to look for.
+
+    Returns:
+        What was found, and where; empty if nothing.
     """
     try:
         tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError, SyntaxError):  # it has no source, such as a compiled one
+    except (OSError, TypeError, SyntaxError):  # there is no source, as for a compiled module
         return ""
     of_clients: set[str] = set()
     for function, call in _calls(tree):
@@ -66,7 +73,7 @@ def left_out(module: ModuleType, kinds: Sequence[str] = ("middleware", "observer
 
 
 def _calls(tree: ast.AST, function: str = "") -> Iterator[tuple[str, ast.Call]]:
-    """Every call in some source, with the name of the outermost function around it."""
+    """Every call in a syntax tree, with the name of the outermost function around it."""
     for node in ast.iter_child_nodes(tree):
         inner = function
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -77,19 +84,19 @@ def _calls(tree: ast.AST, function: str = "") -> Iterator[tuple[str, ast.Call]]:
 
 
 def _makes_server(called: ast.expr, module: ModuleType) -> bool:
-    """Whether an expression is `rpcfw.serve` or a class of servers, as far as the names of the module tell."""
+    """Whether an expression is `rpcfw.serve` or a subclass of `Server`, judged by the names in the module."""
     if isinstance(called, ast.Attribute):
         return called.attr in _MAKERS
     if not isinstance(called, ast.Name):
         return False
     known: Any = getattr(module, called.id, None)
-    if known is None:  # imported within the function
+    if known is None:  # it may be imported within the function
         return called.id in _MAKERS
     return known is serve or (isinstance(known, type) and issubclass(known, Server))
 
 
 def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
-    """Those arguments of a call that must not get lost, also of options that are handed over as ``**OPTIONS``."""
+    """The arguments of a call that are of these kinds, including those in a dict that is passed as ``**OPTIONS``."""
     given: dict[str, ast.expr] = {}
     for keyword in call.keywords:
         value = keyword.value

@@ -1,6 +1,6 @@
-"""Schemas as Python source: the signature of a method, the fields of a message, a call to try.
+"""Schemas written as Python source: signatures, message classes and example calls.
 
-For people who read `rpcfw describe`, and for the errors that remind them of a signature.
+Used by `rpcfw describe` and by errors that show a signature.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ _MAX_LINE = 96
 
 
 def signature(method: Schema, definitions: Mapping[str, Schema]) -> str:
-    """``async def get(order_id: int) -> Order``, as the interface has it, without self; in lines if it is long."""
+    """Write a signature such as ``async def get(order_id: int) -> Order``, without self.
+
+    Long ones take several lines.
+    """
     parameters = [as_line(one) for one in parameters_of(method, definitions, constraints=True)]
     result = as_line(spell(method["result"], definitions, constraints=True))
     streams = CallKind(method["kind"]).streams_out
@@ -36,7 +39,7 @@ def signature(method: Schema, definitions: Mapping[str, Schema]) -> str:
 def parameters_of(
     method: Schema, definitions: Mapping[str, Schema], *, constraints: bool = False
 ) -> list[str]:
-    """Each parameter as in a signature: ``limit: int = 100``."""
+    """Write each parameter as in a signature: ``limit: int = 100``."""
     found = []
     for parameter in method["parameters"]:
         declared = spell(parameter["type"], definitions, constraints=constraints)
@@ -46,7 +49,7 @@ def parameters_of(
 
 
 def remarks(method: Schema) -> list[str]:
-    """What holds beside the signature: ``raises OutOfStock``, ``idempotent``."""
+    """List the options that a signature does not show: ``raises OutOfStock``, ``idempotent``."""
     errors = ", ".join(error["name"] for error in method["raises"])
     found = [f"raises {errors}"] if errors else []
     found += ["idempotent"] if method["idempotent"] else []
@@ -56,18 +59,18 @@ def remarks(method: Schema) -> list[str]:
 
 
 def _marker(marker: Mapping[str, Any]) -> str:
-    """A marker as one would write it, without what is not set: ``access(roles=['admin'])``."""
+    """Write a marker as in source, without unset fields: ``access(roles=['admin'])``."""
     values = ", ".join(f"{name}={value!r}" for name, value in marker["values"].items() if value)
     return f"{marker['name']}({values})" if values else str(marker["name"])
 
 
 def messages(schema: Schema, methods: Mapping[str, Schema]) -> list[str]:
-    """The types that methods use, each as the text of a class, in the order they are met."""
+    """Write the types that methods use as classes, in the order of their first use."""
     return list(_Messages(schema["definitions"]).of_all(methods.values()))
 
 
 def sample_call(schema: Schema, endpoint: str = "") -> str:
-    """A command line that calls the simplest method of a service, by default at the default endpoint."""
+    """Write a command line that calls the simplest method of a service, by default at the default endpoint."""
     method = simplest_method(schema)
     sample = ["rpcfw", "call", shlex.quote(f"{schema['service']}.{method['name']}")]
     sample += sample_arguments(method, schema["definitions"])
@@ -77,7 +80,7 @@ def sample_call(schema: Schema, endpoint: str = "") -> str:
 
 
 def indented(text: str, spaces: int = 4) -> str:
-    """The text with spaces before each line that is not empty."""
+    """Indent each line that is not empty."""
     return "\n".join(" " * spaces + line if line else line for line in text.splitlines())
 
 
@@ -88,12 +91,12 @@ def _default(named: Schema) -> str:
         return " = ..."
     default = named["default"]
     if named["type"]["kind"] == "bytes" and isinstance(default, str):
-        default = base64.b64decode(default)  # as schemas have it
+        default = base64.b64decode(default)  # schemas have bytes as base64
     return f" = {default!r}"
 
 
 class _Messages:
-    """Walks from methods to all types they name."""
+    """Collects all types that some methods use."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions

@@ -1,4 +1,4 @@
-"""Options that several commands have, each with the same words."""
+"""Options that several commands share."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Annotated
 
 import typer
 
-from rpcfw.cli.access import with_place
+from rpcfw.cli.access import split_url
 from rpcfw.cli.output import CommandError, Exit
 
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for programs; errors too, on stderr.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON, errors included (on stderr).")]
 DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 MethodArgument = Annotated[
     str,
     typer.Argument(
         metavar="[URL] SERVICE.METHOD",
-        help="Greeter.hello, shop.Orders.get, shop.Orders/get; the URL before it says which server to ask.",
+        help="Greeter.hello, shop.Orders.get, shop.Orders/get; a URL before it names the server.",
     ),
 ]
 ValuesArgument = Annotated[
@@ -30,16 +30,16 @@ ArgsOption = Annotated[
     str | None, typer.Option("--args", metavar="JSON", help="Arguments as a JSON object, or @FILE.")
 ]
 TimeoutOption = Annotated[
-    float, typer.Option("--timeout", min=0.001, max=40_000, metavar="SECONDS", help="How long it may take.")
+    float, typer.Option("--timeout", min=0.001, max=40_000, metavar="SECONDS", help="Time limit.")
 ]
 WidthOption = Annotated[
-    int, typer.Option("--width", min=60, metavar="COLUMNS", help="Where lines are broken.")
+    int, typer.Option("--width", min=60, metavar="COLUMNS", help="Longest generated line.")
 ]
 
 
 def method_at(*words: str | None) -> tuple[str, list[str]]:
-    """The URL that may stand before a method, and the method with its arguments. Raises CommandError without one."""
-    place, rest = with_place(words)
+    """Separate the optional URL from the method and its arguments. Raises CommandError if no method is named."""
+    place, rest = split_url(words)
     if not rest:
         where = f"{place} is a server; name a method after it" if place else "no method is named; write one"
         raise CommandError(f"{where}: {f'{place} ' if place else ''}SERVICE.METHOD", Exit.USAGE)

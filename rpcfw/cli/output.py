@@ -1,7 +1,7 @@
-"""What the commands share when they speak: exit codes, errors for a person or a program, tables, JSON.
+"""Printing for all commands: exit codes, errors, tables and JSON.
 
-Results go to stdout, everything else to stderr. The exit codes are part of the interface: scripts test them. What is
-printed is made fit for a terminal here, whatever its source; JSON keeps its values exactly.
+Results go to stdout, everything else to stderr. The exit codes are part of the interface, as scripts test them. Text
+from other programs is made safe for a terminal here; JSON keeps its values exactly.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Exit(enum.IntEnum):
-    """What a command's exit code says, in the words of `EXIT_CODES`."""
+    """The exit codes. `EXIT_CODES` describes them to users."""
 
     OK = 0
     FAILED = 1
@@ -64,11 +64,11 @@ _REFUSED = (
 
 
 _NULL_BYTES = "source code string cannot contain null bytes"
-"""What Python says of a module in UTF-16."""
+"""Python's message for a module that is saved as UTF-16."""
 
 
 class CommandError(Exception):
-    """A command cannot do what it was asked. The message says why, and how to mend it."""
+    """A command cannot do what it was asked. The message says why, and how to fix it."""
 
     def __init__(self, message: str, code: Exit = Exit.FAILED) -> None:
         super().__init__(message)
@@ -77,14 +77,14 @@ class CommandError(Exception):
 
 @contextlib.contextmanager
 def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
-    """Run a command: its errors are told on stderr, as JSON where asked for, and become exit codes."""
+    """Run a command. Its errors are printed on stderr, as JSON if asked for, and become exit codes."""
     try:
         yield
-        sys.stdout.flush()  # so that a closed pipe is noticed here
+        sys.stdout.flush()  # raises here if the pipe is closed
     except KeyboardInterrupt:
         raise SystemExit(128 + signal.SIGINT) from None
     except BrokenPipeError:
-        # The reader has enough, as `head` does. Python would try to flush once more at its end.
+        # The reader has closed the pipe, as `head` does. At exit, Python would try to flush once more.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise SystemExit(128 + signal.SIGPIPE) from None
     except Exception as error:
@@ -94,15 +94,15 @@ def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
         if as_json:
             say(to_json(told))
         else:
-            # what a module of the user's said while it was read has lines of its own
-            (say_text if type(error).__name__ == "CodegenError" else say)(f"error: {_in_words(error, told)}")
+            # the output of the user's modules, which a CodegenError may hold, has several lines
+            (say_text if _is_of_generator(error) else say)(f"error: {_in_words(error, told)}")
             if told.get("remote_traceback"):
                 say_text(f"\nremote traceback:\n{textwrap.indent(told['remote_traceback'].rstrip(), '  ')}")
         raise SystemExit(code) from None
 
 
-def meant(name: str, known: Iterable[str]) -> str:
-    """``; did you mean shop.Users?`` where something known is like the name; else nothing."""
+def suggestion(name: str, known: Iterable[str]) -> str:
+    """Suggest a known name that is similar: ``; did you mean shop.Users?``. Empty if there is none."""
     import difflib
 
     names = [*known]
@@ -112,54 +112,57 @@ def meant(name: str, known: Iterable[str]) -> str:
 
 
 def say(*lines: str) -> None:
-    """Lines for the person at the terminal, on stderr; what would end one early is shown, not done."""
+    """Print lines on stderr. Control characters, line breaks included, are shown instead of sent to the terminal."""
     say_text("\n".join(map(as_line, lines)))
 
 
 def say_text(text: str) -> None:
-    """The same with text that has lines of its own. Nobody there is no reason to fail."""
+    """Print text on stderr that may have several lines. Does nothing if stderr is closed."""
     with contextlib.suppress(OSError):
         print(as_text(text), file=sys.stderr, flush=True)
 
 
 def put(*lines: str) -> None:
-    """Lines of the result, on stdout, at once; what would end one early is shown, not done."""
+    """Print lines of the result on stdout.
+
+    Control characters, line breaks included, are shown instead of sent to the terminal.
+    """
     put_text("\n".join(map(as_line, lines)))
 
 
 def put_text(text: str) -> None:
-    """The same with text that has lines of its own."""
+    """Print text on stdout that may have several lines."""
     _write(as_text(text))
 
 
 def put_content(text: str) -> None:
-    """Text that is the result itself: as it is into a file or a pipe, fit for a terminal into one."""
+    """Print text that is the result itself: unchanged to a file or pipe, made safe for a terminal."""
     _write(as_text(text) if sys.stdout.isatty() else text)
 
 
 def put_rendered(text: str) -> None:
-    """What `table_lines` gave, and lines made by `as_line` around it: a table has our own colours in a terminal."""
+    """Print what `table_lines` returned, or other lines that are safe already. The colours of a table are kept."""
     _write(text)
 
 
 def _write(text: str) -> None:
-    sys.stdout.write(f"{text}\n")  # with its end, so that lines of several processes do not mix
+    sys.stdout.write(f"{text}\n")  # in one write, so that lines of several processes do not mix
     sys.stdout.flush()
 
 
 def to_json(value: Any, *, indent: int | None = None) -> str:
-    """A value as JSON; what JSON has no form for is written as `rpcfw.cli.values` reads it."""
+    """Encode a value as JSON. Types that JSON lacks are written in the way that `rpcfw.cli.values` reads them."""
     in_ascii = not (sys.stdout.encoding or "").lower().startswith("utf")
     return as_json(json.dumps(jsonable(value), ensure_ascii=in_ascii, indent=indent))
 
 
 def put_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Rows in aligned columns; the last one is broken into lines where the terminal is narrow."""
+    """Print rows in aligned columns. In a narrow terminal, the last column wraps."""
     put_rendered(table_lines(headers, rows))
 
 
 def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """What `put_table` prints."""
+    """Format rows as `put_table` prints them."""
     from rich.console import Console
 
     console = Console(width=None if sys.stdout.isatty() else 1_000, highlight=False)
@@ -169,7 +172,7 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
-    """The table that `put_table` prints, for who shows it otherwise."""
+    """Build the table that `put_table` prints, for other ways to show it."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -184,7 +187,7 @@ def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
 
 
 def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
-    """The exit code of an error, and the error as plain data."""
+    """The exit code for an error, and the error as plain data."""
     if isinstance(error, RpcError):
         told: dict[str, Any] = {
             "error": error.code.name,
@@ -204,6 +207,11 @@ def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
     return code, {"error": type(error).__name__, "message": message}
 
 
+def _is_of_generator(error: Exception) -> bool:
+    """Whether it is a CodegenError. That class is not imported here, as only some commands run the generator."""
+    return isinstance(error, getattr(sys.modules.get("rpcfw_codegen.errors"), "CodegenError", ()))
+
+
 def _fields(error: Exception) -> Mapping[str, Any]:
     if dataclasses.is_dataclass(error):
         return {"fields": {field.name: getattr(error, field.name) for field in dataclasses.fields(error)}}
@@ -218,9 +226,9 @@ def _in_words(error: Exception, told: Mapping[str, Any]) -> str:
         return f"{told['error']}: {', '.join(fields)}" if fields else told["error"]
     if "arguments" in told:
         return ": ".join([told["error"], *map(str, told["arguments"])])
-    if isinstance(error, CommandError | InterfaceError) or type(error).__name__ == "CodegenError":
+    if isinstance(error, CommandError | InterfaceError) or _is_of_generator(error):
         return told["message"]  # type: ignore[no-any-return]  # a str, as _told has it
     if isinstance(error, OSError):
         name = f": {error.filename}" if error.filename else ""
         return f"{told['message']}{name}"
-    return f"{type(error).__name__}: {error} (the same with --debug shows where)"
+    return f"{type(error).__name__}: {error} (--debug shows where)"

@@ -1,4 +1,4 @@
-"""Ports that a supervisor holds for its workers. It listens at none of them."""
+"""Reserving ports for the workers of a supervisor, which does not listen on them itself."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from rpcfw.transport.tcp import addresses_to_listen_at, tcp_socket
 
 
 def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
-    """Take a port without listening on it, so that it stays ours while workers come and go. Returns it with its number.
+    """Bind a port without listening on it, so that it stays reserved while workers start and end. Returns the endpoint
+    with its port number.
 
     Raises:
         OSError: the port is taken.
-        CommandError: this sort of endpoint cannot be shared by processes.
+        CommandError: several processes cannot share this kind of endpoint.
     """
     if endpoint.scheme not in ("tcp", "tls"):
         raise CommandError(
@@ -32,13 +33,14 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
             try:
                 holder = held.enter_context(tcp_socket(family, reuse_port=True))
                 if port:
-                    # Another supervisor would share its port without a word; what does not share shows it is there.
+                    # A port that another supervisor shares could be bound without an error. A socket that does not
+                    # share finds out.
                     with tcp_socket(family, reuse_port=False) as probe:
                         probe.bind((address[0], port, *address[2:]))
                 holder.bind((address[0], port, *address[2:]))
             except OSError as error:
                 if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and port:
-                    continue  # "localhost" names ::1 also on hosts without IPv6
+                    continue  # "localhost" resolves to ::1 even on hosts without IPv6
                 raise
             port = holder.getsockname()[1]
     except OSError as error:

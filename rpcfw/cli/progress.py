@@ -1,4 +1,4 @@
-"""A line on stderr that says how far a command is: rewritten in a terminal, else repeated now and then."""
+"""A progress line on stderr: updated in place in a terminal, printed again at intervals elsewhere."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from rpcfw.cli.output import say
 from rpcfw.cli.printable import as_line
 
 LOG_S = 10.0
-"""How often it is told to a file, which keeps every line."""
+"""Interval between lines if stderr is a file, which keeps all of them."""
 
 
 class ProgressLine:
-    """Where progress is shown.
+    """Shows the progress of a command.
 
     Args:
-        every_s: how often a terminal's line is rewritten at most.
-        began_s: by the clock; now unless given.
-        clock: seconds, never going back.
+        every_s: the shortest interval between updates in a terminal.
+        began_s: start of the first interval; by default now.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class ProgressLine:
         self._shown = 0
 
     def due(self) -> bool:
-        """Whether it is time for a new line; then the next one is due later."""
+        """Whether a new line is due. If so, the next interval starts."""
         now_s = self._clock()
         if now_s - self._told_s < self.every_s:
             return False
@@ -40,7 +40,7 @@ class ProgressLine:
         return True
 
     def show(self, line: str) -> None:
-        """Show this in the place of what was shown before."""
+        """Replace the line that was shown before."""
         line = as_line(line)
         if self._terminal:
             print(f"\r{line:<{self._shown}}", end="", file=sys.stderr, flush=True)
@@ -49,7 +49,7 @@ class ProgressLine:
             say(line)
 
     def clear(self) -> None:
-        """Wipe the line away, before something else is said."""
+        """Remove the line, before other output."""
         if self._shown:
             print(f"\r{'':<{self._shown}}\r", end="", file=sys.stderr, flush=True)
             self._shown = 0

@@ -1,6 +1,6 @@
-"""`rpcfw registry`: serves rpcfw's own registry in this process, with the signals and the drain of `rpcfw run`.
+"""`rpcfw registry`: serves rpcfw's own registry, with the same signals and the same drain as `rpcfw run`.
 
-With peers it is one member of a replicated registry. Only then is anything of Raft loaded.
+With ``--peers`` it is a member of a replicated registry. The Raft code is loaded only then.
 """
 
 from __future__ import annotations
@@ -11,26 +11,25 @@ from collections import Counter
 from collections.abc import Sequence
 
 import rpcfw
+from rpcfw.cli.app_loader import opened
 from rpcfw.cli.log import start_logging
 from rpcfw.cli.output import CommandError, Exit, say
 from rpcfw.cli.run import RunOptions, loop_factory, prepare_process, serve_opened
+from rpcfw.cli.server_hint import LOOPBACK
 from rpcfw.cli.shutdown import Shutdown
-from rpcfw.cli.target import opened
 from rpcfw.lifespan import failed_in
 from rpcfw.naming import serve
 from rpcfw.naming.interface import DEFAULT_PORT
 
-_WILDCARDS = ("0.0.0.0", "::")
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PeerOptions:
-    """How a registry is one of several that agree.
+    """The options for a member of a replicated registry.
 
     Attributes:
-        peers: where all of them are, separated by commas; empty for a registry that is alone.
-        data: the folder of this one.
-        advertise: which of the peers it is, where that is not where it listens.
+        peers: the addresses of all members, separated by commas; empty for a single registry.
+        data: the data folder of this member.
+        advertise: the address of this member among the peers, if it is not where it listens.
     """
 
     peers: str = ""
@@ -41,12 +40,12 @@ class PeerOptions:
 def run(
     listen: Sequence[str], lease_s: float, options: PeerOptions | None = None, *, uvloop: bool | None = None
 ) -> None:
-    """Serve a registry until told to stop.
+    """Serve a registry until the process is told to stop.
 
     Args:
         listen: endpoints.
-        lease_s: how long a registration outlives its server, in seconds.
-        options: see there.
+        lease_s: seconds until a registration expires after its server has stopped renewing it.
+        options: for a member of a replicated registry.
         uvloop: see `RunOptions`.
     """
     options = options or PeerOptions()
@@ -74,16 +73,16 @@ def run(
 
 
 def _peers(options: PeerOptions) -> list[str]:
-    """The peers as URLs. Raises CommandError."""
+    """Parse the addresses of the peers. Raises CommandError."""
     texts = [text.strip() for text in options.peers.split(",") if text.strip()]
     if not texts:
         for name in ("data", "advertise"):
             if getattr(options, name):
-                message = f"--{name} is for a registry with --peers; one that is alone keeps nothing on disk"
+                message = f"--{name} is for a registry with --peers; a single one keeps nothing on disk"
                 raise CommandError(message, Exit.USAGE)
         return []
     if not options.data:
-        message = "--peers needs --data FOLDER, where this member keeps what it has agreed to"
+        message = "--peers needs --data FOLDER, where this member keeps its log"
         raise CommandError(message, Exit.USAGE)
     peers = [_url(text) for text in texts]
     try:
@@ -96,13 +95,13 @@ def _peers(options: PeerOptions) -> list[str]:
     if len(peers) % 2 == 0:
         spared = len(peers) // 2 - 1
         say(
-            f"note: {len(peers)} peers can spare {spared} of them, as {len(peers) - 1} can; an odd number is better"
+            f"note: {len(peers)} peers tolerate {spared} failed, as {len(peers) - 1} do; an odd number is better"
         )
     return peers
 
 
 def _url(text: str) -> str:
-    """A peer as a URL: ``10.0.0.5`` is ``tcp://10.0.0.5:7400``."""
+    """Complete the URL of a peer: ``10.0.0.5`` becomes ``tcp://10.0.0.5:7400``."""
     if "://" in text:
         return text
     has_port = ":" in text.rpartition("]")[2] if "[" in text else ":" in text
@@ -131,5 +130,5 @@ def _tell(endpoints: Sequence[rpcfw.Endpoint]) -> None:
 
 
 def _place(endpoint: rpcfw.Endpoint) -> str:
-    host = "HOST" if endpoint.host in _WILDCARDS else endpoint.host
+    host = "HOST" if endpoint.host in LOOPBACK else endpoint.host
     return f"{f'[{host}]' if ':' in host else host}:{endpoint.port}"

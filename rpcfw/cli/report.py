@@ -1,4 +1,4 @@
-"""What `rpcfw bench` says in the end: for people aligned text, for programs one JSON document."""
+"""The report of `rpcfw bench`: aligned text for people, a JSON document for programs."""
 
 from __future__ import annotations
 
@@ -8,45 +8,45 @@ import platform
 from typing import Any
 
 import rpcfw
-from rpcfw.cli.generator import BUSY_FROM, Target
+from rpcfw.cli.generator import BUSY_FROM, BenchTarget
 from rpcfw.cli.histogram import Histogram
 from rpcfw.cli.load import Plan
 from rpcfw.cli.output import table_lines
 from rpcfw.cli.printable import as_line
-from rpcfw.cli.tally import Failures, Tally
+from rpcfw.cli.results import Failures, Results
 from rpcfw.endpoint import without_password as shown
 
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9}
 BUSY = 0.95
-"""A client that has used so much of a processor was the limit itself."""
+"""A client that used more of a processor than this was the bottleneck itself."""
 LATE_S = 0.001
-"""A client whose calls began later than that, more than a tenth of them, did not keep its schedule."""
+"""An open loop was not kept if more than a tenth of the calls started later than this after their time."""
 JUDGED_FROM_S = 0.25
-"""What is over sooner says nothing of that."""
+"""Shorter loads are not checked for either."""
 _ROWS, _BAR = 10, 40
 _EXAMPLE = 100
-"""So many characters of an error's message are shown."""
+"""Number of characters shown of an error message."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Report:
-    """A load that is over, or was interrupted.
+class BenchReport:
+    """The report of a load that has ended or was interrupted.
 
     Attributes:
-        warm_up_s: what came before, and is not counted.
-        tally: of all processes.
+        warm_up_s: time before the measurement, which is not counted.
+        results: of all processes.
     """
 
-    target: Target
+    target: BenchTarget
     plan: Plan
     processes: int
     warm_up_s: float
-    tally: Tally
+    results: Results
     interrupted: bool
 
     def as_data(self) -> dict[str, Any]:
-        """Plain data, the JSON of `--json`. Latencies in microseconds."""
-        target, plan, tally = self.target, self.plan, self.tally
+        """The document that `--json` prints. Latencies are in microseconds."""
+        target, plan, results = self.target, self.plan, self.results
         return {
             "target": shown(target.url),
             "method": self._path,
@@ -58,18 +58,18 @@ class Report:
             "typed": target.interface is not None,
             "warm_up_s": self.warm_up_s,
             "interrupted": self.interrupted,
-            "duration_s": round(tally.elapsed_s, 6),
-            "calls": tally.calls,
-            "succeeded": tally.latencies.count,
-            "failed": tally.failed,
-            "not_started": tally.not_started,
-            "unfinished": tally.unfinished,
-            "calls_per_s": round(self._per_s(tally.calls), 3),
-            "succeeded_per_s": round(self._per_s(tally.latencies.count), 3),
-            "items": tally.items,
-            "items_per_s": round(self._per_s(tally.items), 3),
-            "latency_us": _summary(tally.latencies) if tally.latencies.count else None,
-            "start_delay_us": _summary(tally.delays) if tally.delays.count else None,
+            "duration_s": round(results.elapsed_s, 6),
+            "calls": results.calls,
+            "succeeded": results.latencies.count,
+            "failed": results.failed,
+            "not_started": results.not_started,
+            "unfinished": results.unfinished,
+            "calls_per_s": round(self._per_s(results.calls), 3),
+            "succeeded_per_s": round(self._per_s(results.latencies.count), 3),
+            "items": results.items,
+            "items_per_s": round(self._per_s(results.items), 3),
+            "latency_us": _summary(results.latencies) if results.latencies.count else None,
+            "start_delay_us": _summary(results.delays) if results.delays.count else None,
             "errors": [
                 {
                     "error": name,
@@ -79,7 +79,7 @@ class Report:
                 }
                 for name, failures in self._failures
             ],
-            "nodes": dict(sorted(tally.nodes.items())),
+            "nodes": dict(sorted(results.nodes.items())),
             "client_cpu": round(self._cpu, 4),
             "client_was_the_limit": bool(self._limit()),
             "python": platform.python_version(),
@@ -87,14 +87,14 @@ class Report:
         }
 
     def as_text(self) -> str:
-        """Lines for a person."""
-        tally = self.tally
+        """The report as text."""
+        results = self.results
         parts = [self._heading(), _aligned(self._facts())]
-        if tally.latencies.count:
-            parts += [_latencies(tally.latencies), _bars(tally.latencies)]
-        if tally.errors:
+        if results.latencies.count:
+            parts += [_latencies(results.latencies), _bars(results.latencies)]
+        if results.errors:
             parts.append(self._errors())
-        if len(tally.nodes) > 1:
+        if len(results.nodes) > 1:
             parts.append(self._nodes())
         parts += [line for line in (self._limit(), self._missed()) if line]
         return "\n\n".join(parts)
@@ -105,23 +105,23 @@ class Report:
 
     @property
     def _failures(self) -> list[tuple[str, Failures]]:
-        """The most frequent first."""
-        return sorted(self.tally.errors.items(), key=lambda item: (-item[1].count, item[0]))
+        """Errors with their counts, the most frequent first."""
+        return sorted(self.results.errors.items(), key=lambda item: (-item[1].count, item[0]))
 
     def _per_s(self, count: int) -> float:
-        return count / self.tally.elapsed_s if self.tally.elapsed_s else 0.0
+        return count / self.results.elapsed_s if self.results.elapsed_s else 0.0
 
     @property
     def _cpu(self) -> float:
-        """The part of a processor that each process used."""
-        return self.tally.cpu_s / (self.tally.elapsed_s or 1.0) / self.processes
+        """The fraction of a processor that each process used."""
+        return self.results.cpu_s / (self.results.elapsed_s or 1.0) / self.processes
 
     def _heading(self) -> str:
         plan = self.plan
         if plan.rate is None:
             how = f"{plan.in_flight:,} in flight"
         else:
-            how = f"{plan.rate:,g} calls begin each second, {plan.in_flight:,} in flight at most"
+            how = f"{plan.rate:,g} calls start per second, {plan.in_flight:,} in flight at most"
         parts = [how, _counted(self.target.connections, "connection")]
         parts += [_counted(self.processes, "process")] if self.processes > 1 else []
         parts += [f"typed as {self.target.interface}"] if self.target.interface else []
@@ -129,31 +129,31 @@ class Report:
         return "\n".join(map(as_line, (f"{self._path} at {shown(self.target.url)}", ", ".join(parts))))
 
     def _facts(self) -> list[tuple[str, str, str]]:
-        """A name, a number, and what is to be said of it."""
-        tally = self.tally
-        facts = [("calls", f"{tally.calls:,}", "interrupted by Ctrl-C" if self.interrupted else "")]
-        if tally.failed:
-            facts.append(("failed", f"{tally.failed:,}", _percent(tally.failed, tally.calls)))
-        if tally.not_started:
-            due = tally.calls + tally.not_started + tally.unfinished
-            facts.append(("not started", f"{tally.not_started:,}", _percent(tally.not_started, due)))
-        if tally.unfinished:
-            facts.append(("unfinished", f"{tally.unfinished:,}", "in progress at the end, not counted"))
-        until = "" if self.interrupted or tally.unfinished else "until the last call ended"
-        facts.append(("duration", f"{tally.elapsed_s:.2f} s", until))
-        facts.append(("calls/s", f"{self._per_s(tally.calls):,.0f}", ""))
-        if tally.failed:
-            facts.append(("succeeded/s", f"{self._per_s(tally.latencies.count):,.0f}", ""))
-        if tally.items:
-            facts.append(("items", f"{tally.items:,}", ""))
-            facts.append(("items/s", f"{self._per_s(tally.items):,.0f}", ""))
+        """Rows of a name, a number and a remark."""
+        results = self.results
+        facts = [("calls", f"{results.calls:,}", "interrupted by Ctrl-C" if self.interrupted else "")]
+        if results.failed:
+            facts.append(("failed", f"{results.failed:,}", _percent(results.failed, results.calls)))
+        if results.not_started:
+            due = results.calls + results.not_started + results.unfinished
+            facts.append(("not started", f"{results.not_started:,}", _percent(results.not_started, due)))
+        if results.unfinished:
+            facts.append(("unfinished", f"{results.unfinished:,}", "in progress at the end, not counted"))
+        until = "" if self.interrupted or results.unfinished else "until the last call ended"
+        facts.append(("duration", f"{results.elapsed_s:.2f} s", until))
+        facts.append(("calls/s", f"{self._per_s(results.calls):,.0f}", ""))
+        if results.failed:
+            facts.append(("succeeded/s", f"{self._per_s(results.latencies.count):,.0f}", ""))
+        if results.items:
+            facts.append(("items", f"{results.items:,}", ""))
+            facts.append(("items/s", f"{self._per_s(results.items):,.0f}", ""))
         core = "of a core" if self.processes == 1 else "of a core each"
-        core += "" if self.plan.rate is None else ", also to wait awake for the time of the next call"
+        core += "" if self.plan.rate is None else ", part of it spent on waiting for the next start time"
         facts.append(("client CPU", f"{self._cpu * 100:.0f} %", core))
-        if self.plan.rate is not None and tally.delays.count:
-            p50, p99 = tally.delays.percentiles(50, 99)
+        if self.plan.rate is not None and results.delays.count:
+            p50, p99 = results.delays.percentiles(50, 99)
             worst = (
-                f"p50, p99 {time_in_words(p99)}, max {time_in_words(tally.delays.max)}; part of the latency"
+                f"p50, p99 {time_in_words(p99)}, max {time_in_words(results.delays.max)}; part of the latency"
             )
             facts.append(("began late", time_in_words(p50), worst))
         return facts
@@ -163,7 +163,7 @@ class Report:
             (
                 name,
                 f"{failures.count:,}",
-                _percent(failures.count, self.tally.calls),
+                _percent(failures.count, self.results.calls),
                 time_in_words(failures.total_s / failures.count),
                 _cut(" ".join(failures.example.split())),
             )
@@ -172,7 +172,7 @@ class Report:
         return table_lines(("ERROR", "CALLS", "SHARE", "AFTER", "FOR EXAMPLE"), rows)
 
     def _nodes(self) -> str:
-        nodes = self.tally.nodes
+        nodes = self.results.nodes
         rows = [
             (address, f"{count:,}", _percent(count, sum(nodes.values())))
             for address, count in sorted(nodes.items())
@@ -180,27 +180,27 @@ class Report:
         return table_lines(("NODE", "CALLS", "SHARE"), rows)
 
     def _limit(self) -> str:
-        """That the client was the limit, and not the server; empty where it was not, or it cannot be known."""
+        """A warning if the client was the bottleneck and not the server; empty if it was not, or if that is unknown."""
         more = self.processes * 2
-        if self.tally.elapsed_s < JUDGED_FROM_S:
+        if self.results.elapsed_s < JUDGED_FROM_S:
             return ""
         if self.plan.rate is not None:
-            if self.tally.delays.percentile(90) < LATE_S:
+            if self.results.delays.percentile(90) < LATE_S:
                 return ""
             return (
-                "The client did not keep the schedule, and what it was late is part of the latencies: "
-                f"try --processes {more}, or a machine that does less else."
+                "The client did not keep the schedule, and the latencies include its delay: "
+                f"try --processes {more}, or a less busy machine."
             )
         if self._cpu < BUSY or self.plan.in_flight // self.processes < BUSY_FROM:
             return ""
         return f"The client itself was the limit: the server may be faster; try --processes {more}."
 
     def _missed(self) -> str:
-        if not self.tally.not_started:
+        if not self.results.not_started:
             return ""
         return (
-            f"{self.tally.not_started:,} calls were not started, as {self.plan.in_flight:,} were in flight: "
-            "the latencies are better than those of all that were due; lower --rate, or raise --in-flight."
+            f"{self.results.not_started:,} calls were not started, as {self.plan.in_flight:,} were in flight: "
+            "the latencies leave them out, and look better than they are; lower --rate, or raise --in-flight."
         )
 
 
@@ -223,7 +223,7 @@ def _latencies(histogram: Histogram) -> str:
 
 
 def _bars(histogram: Histogram) -> str:
-    """How many calls took how long: rows whose bounds grow by the same factor."""
+    """The distribution of latencies as bars. The upper bounds of the rows grow by a constant factor."""
     least, greatest = max(histogram.min, 1e-9), max(histogram.max, 1e-9)
     unit, factor = _unit(histogram.percentile(50))
     rows = min(_ROWS, histogram.count)
@@ -234,7 +234,8 @@ def _bars(histogram: Histogram) -> str:
         while row < rows - 1 and (low + high) / 2 > bounds[row]:
             row += 1
         counts[row] += values
-    digits = 3 if greatest > 1.1 * least else 5  # bounds that are close to each other differ further behind
+    # bounds that are close to each other differ only in later digits
+    digits = 3 if greatest > 1.1 * least else 5
     cells = [f"{_significant(bound * factor, digits)} {unit}" for bound in bounds]
     numbers = [f"{count:,}" for count in counts]
     width, number_width, most = max(map(len, cells)), max(map(len, numbers)), max(counts)
@@ -253,18 +254,18 @@ def _aligned(facts: list[tuple[str, str, str]]) -> str:
 
 
 def _unit(seconds: float) -> tuple[str, float]:
-    """The unit for times of about this size, and how many of it are a second."""
+    """The unit to show a time in, and its factor."""
     return ("us", 1e6) if seconds < 1e-3 else ("ms", 1e3) if seconds < 1.0 else ("s", 1.0)
 
 
 def time_in_words(seconds: float) -> str:
-    """A time with its unit, in three digits: ``238 us``."""
+    """Format a time with its unit and three digits: ``238 us``."""
     unit, factor = _unit(seconds)
     return f"{_significant(seconds * factor)} {unit}"
 
 
 def _significant(value: float, digits: int = 3) -> str:
-    """So many digits that matter, without an exponent."""
+    """Format a number with this many significant digits, without an exponent."""
     if value <= 0:
         return "0"
     return f"{value:,.{max(0, digits - 1 - math.floor(math.log10(value)))}f}"

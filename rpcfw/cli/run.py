@@ -1,7 +1,7 @@
-"""`rpcfw run`: one process that serves a target until it is told to stop, then drains.
+"""`rpcfw run`: serves a target in one process until it is told to stop, and then drains.
 
-How it ends is in `rpcfw.cli.shutdown`. A worker of `rpcfw.cli.workers` runs the same code, with a link to its
-supervisor.
+Signals and the end of the process are handled in `rpcfw.cli.shutdown`. The workers of `rpcfw.cli.workers` run the same
+code, with a link to their supervisor.
 """
 
 from __future__ import annotations
@@ -18,37 +18,37 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import rpcfw
+from rpcfw.cli.app_loader import Opened, load_to_serve, origin_of
 from rpcfw.cli.log import start_logging
-from rpcfw.cli.metrics import observe, page, told_at
-from rpcfw.cli.notation import DEFAULT_ENDPOINT, sample_call
+from rpcfw.cli.metrics import observe, page, serve_metrics_to_supervisor
+from rpcfw.cli.notation import DEFAULT_ENDPOINT
 from rpcfw.cli.output import CommandError, Exit, put, say
-from rpcfw.cli.places import PlaceOptions, Places, reached, tls_options
+from rpcfw.cli.registrations import RegistrationOptions, Registrations
+from rpcfw.cli.server_hint import hint_of
 from rpcfw.cli.shutdown import Shutdown, end_in_time
-from rpcfw.cli.target import Opened, load_to_serve, origin_of
 from rpcfw.endpoint import Endpoint
-from rpcfw.interface import service_schema
 from rpcfw.lifespan import failed_in
 
 GRACE_S = 10.0
-"""How long a drain waits for calls in progress, unless told otherwise."""
+"""Seconds that a drain waits for calls in progress, by default."""
 LATE_S = 7.0
-"""A worker that is still there so long after the grace is killed."""
+"""Seconds after the grace period when a worker that is still running is killed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunOptions:
-    """What to serve, and how. All plain values, so that they can be handed to another process.
+    """What to serve, and how. All values are plain data, so that they can be passed to another process.
 
     Attributes:
-        target: see `rpcfw.cli.target`.
-        listen: endpoints; none means the default, or those of a target that is a server already.
-        grace_s: how long a drain waits for calls in progress, in seconds; None for the default, or the server's own.
+        target: see `rpcfw.cli.app_loader`.
+        listen: endpoints. If there are none, those of the target if that is a server, else the default.
+        grace_s: seconds that a drain waits for calls in progress; None for the server's own value.
         dev: send tracebacks to callers.
-        uvloop: True and False are orders, None takes it where it is installed.
-        debug: tell errors with their traceback.
-        place: registries and probes; None where another process sees to them.
-        metrics: host and port for Prometheus, empty for none; of a worker the path of its socket.
-        reload: start again when a file of the module changes.
+        uvloop: whether to use uvloop; None to use it if it is installed.
+        debug: print errors with their traceback.
+        registration: registries and probes; None if another process handles them.
+        metrics: host and port for Prometheus, empty for none. For a worker, the path of its socket.
+        reload: restart when a source file changes.
     """
 
     target: str
@@ -57,15 +57,17 @@ class RunOptions:
     dev: bool = False
     uvloop: bool | None = None
     debug: bool = False
-    place: PlaceOptions | None = None
+    registration: RegistrationOptions | None = None
     metrics: str = ""
     reload: bool = False
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
-"""Is told, on the loop, that a server takes calls, with a command line to try; empty where it serves nothing."""
+"""Called on the event loop once a server accepts calls, with an example command line, or an empty text if it serves
+nothing.
+"""
 ClaimPorts = Callable[[Sequence[Endpoint]], Awaitable[Sequence[str]]]
-"""Reserves the ports of endpoints, which several processes are to share, and gives them back with their numbers."""
+"""Reserves the ports of endpoints that several processes will share. Returns the endpoints with their port numbers."""
 
 
 def run(options: RunOptions) -> None:
@@ -73,7 +75,7 @@ def run(options: RunOptions) -> None:
 
     def tell(server: rpcfw.Server, hint: str) -> None:
         if hint:
-            say(f"call it: {hint}")
+            say(*f"call it: {hint}".splitlines())
 
     with Shutdown(say) as shutdown:
         serve(options, tell, shutdown)
@@ -82,17 +84,17 @@ def run(options: RunOptions) -> None:
 def serve(
     options: RunOptions, on_serving: OnServing, shutdown: Shutdown, *, claim: ClaimPorts | None = None
 ) -> None:
-    """Serve on a loop of this thread until the process is told to stop.
+    """Run an event loop in this thread and serve until the process is told to stop.
 
     Args:
         options: what to serve.
-        on_serving: called once calls are taken.
-        shutdown: tells when to stop.
-        claim: for a worker, which shares its ports with others.
+        on_serving: called once the server accepts calls.
+        shutdown: says when to stop.
+        claim: reserves ports. Given for a worker, which shares its ports with others.
     """
     prepare_process()
     factory = loop_factory(options.uvloop)
-    # before there is a loop: a module may run one while it is imported
+    # before a loop runs, as importing a module may run one
     opening = load_to_serve(options.target, shutdown.patience_s)
     try:
         with asyncio.Runner(loop_factory=factory) as runner:
@@ -102,15 +104,15 @@ def serve(
         if when := failed_in(error):
             raise CommandError(f"{options.target} failed {when}: {origin_of(error)}") from error
         raise
-    except asyncio.CancelledError:  # told to stop before it served
+    except asyncio.CancelledError:  # told to stop before it served anything
         if not shutdown.is_asked:
             raise
     shutdown.end()
 
 
 def prepare_process() -> None:
-    """Have what handlers print appear line by line, also in a pipe as a container has it, and open as many files and
-    sockets as the system allows: the soft limit is low for the sake of old programs that use `select`.
+    """Flush what handlers print after each line, also into a pipe, as containers have it. Raise the limit of open files
+    and sockets as far as allowed: the default is low for the sake of old programs that use `select`.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
@@ -119,12 +121,15 @@ def prepare_process() -> None:
 
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         if hard == resource.RLIM_INFINITY:
-            hard = 10_240  # more is refused by macOS, which says this
+            hard = 10_240  # macOS refuses more, although it reports no limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def loop_factory(wanted: bool | None) -> Callable[[], asyncio.AbstractEventLoop]:
-    """What makes the event loop: uvloop's where it is installed, unless told otherwise."""
+    """Choose the event loop: uvloop if it is installed, unless `wanted` is False.
+
+    Raises CommandError if it is wanted and missing.
+    """
     if wanted is False:
         return asyncio.new_event_loop
     try:
@@ -144,25 +149,29 @@ async def serve_opened(
     *,
     claim: ClaimPorts | None = None,
 ) -> None:
-    """Open what is to be served, and serve it until the process is told to stop and the server has drained."""
+    """Open the target, and serve it until the process is told to stop and the server has drained."""
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)
-        start_logging()  # unless the function that made the server has set it up
+        start_logging()  # does nothing if the user's code has set up logging
         gc.collect()
-        gc.freeze()  # what is loaded by now stays; the collector need not walk it again under load
-        placing = Places(server, options.place or PlaceOptions())
-        placing.check([str(endpoint) for endpoint in server.listen])
-        async with told_at(options.metrics) if claim else page(options.metrics), placing as places:
+        gc.freeze()  # what is loaded now stays; the collector need not look at it again
+        registrations = Registrations(server, options.registration or RegistrationOptions())
+        registrations.check([str(endpoint) for endpoint in server.listen])
+        async with (
+            serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
+            registrations as registrations,
+        ):
             if not server.endpoints:
                 await _start(server)
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
-                on_serving(server, _tell(server))
-                await places.take()
+                on_serving(server, _announce(server))
+                await registrations.register()
                 await server.wait_closed()
                 await shutdown.finished()
-                await server.drain()  # it has; but its lifespan may have failed
+                # the server has drained, but closing its lifespan may have failed, which this raises
+                await server.drain()
             except BaseException:
                 await server.close()
                 raise
@@ -187,22 +196,19 @@ async def _server(
 async def _start(server: rpcfw.Server) -> None:
     try:
         await server.start()
-    except ValueError as error:  # an endpoint that cannot serve, such as TLS without a certificate
+    except ValueError as error:  # an endpoint that cannot be served, such as TLS without a certificate
         if failed_in(error):
             raise
         raise CommandError(str(error), Exit.USAGE) from error
 
 
-def _tell(server: rpcfw.Server) -> str:
-    """Say what is served, and where. Returns a command line to try."""
+def _announce(server: rpcfw.Server) -> str:
+    """Print what is served, and where. Returns an example command line."""
     names = ", ".join(f"{spec.name} {spec.version}" for spec in server.specs) or "nothing"
     for endpoint in server.endpoints:
         put(f"serving {names} at {endpoint.address} (pid {os.getpid()})")
-    if not server.specs:
-        return ""
-    sample = sample_call(service_schema(server.specs[0]), reached(server.endpoint))
-    return sample + tls_options([str(endpoint) for endpoint in server.listen])
+    return hint_of(server)
 
 
-def silent(line: str) -> None:
-    """Say nothing."""
+def ignore(line: str) -> None:
+    """Do nothing."""

@@ -1,4 +1,4 @@
-"""A call to try, for people who copy it: values that the declared types take, in the form that a shell takes."""
+"""Example arguments for a method: values that fit the declared types, written for a shell."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ _SAMPLES: Mapping[str, Any] = {
 _MAX_DEPTH = 8
 _MAX_PARTS = 100
 _MAX_CHARS = 100
-"""A server says how long a text must be, and may say anything."""
+"""Longest text to make up. A server's schema may demand any length."""
 
 
 def sample_arguments(method: Schema, definitions: Mapping[str, Schema]) -> list[str]:
-    """``key=value`` for each argument that a method needs; ``...`` stands where no value can be thought of."""
+    """Write ``key=value`` for each required argument. ``...`` stands where no value can be made up."""
     needed = [p for p in method["parameters"] if p["required"] and not p.get("stream")]
     return [f"{shlex.quote(p['name'])}={_typed(_Sampler(definitions).of(p['type']))}" for p in needed]
 
 
 def simplest_method(schema: Schema) -> Schema:
-    """The method of a service that is called with the least: no stream, few arguments, single values."""
+    """Choose the method that is easiest to call: without a stream, with few arguments and short values."""
 
     def effort(method: Schema) -> tuple[bool, int, int]:
         needed = [p for p in method["parameters"] if p["required"]]
@@ -47,20 +47,20 @@ def simplest_method(schema: Schema) -> Schema:
 
 
 def _typed(value: Any) -> str:
-    """A value as it is written after ``key=``."""
+    """Write a value as it follows ``key=`` on a command line."""
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return text if text == "..." else shlex.quote(text)
 
 
 class _Sampler:
-    """Makes one value. A schema comes from a server, which may nest and branch it without end."""
+    """Makes up one value. The size is limited, as the schema comes from a server and may be nested without end."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
         self._left = _MAX_PARTS
 
     def of(self, schema: Schema, depth: int = 0) -> Any:
-        """A value of a type; ``...`` where none can be thought of."""
+        """Make up a value of a type; ``...`` if that is not possible."""
         self._left -= 1
         kind, rules = schema["kind"], schema.get("constraints", {})
         if depth > _MAX_DEPTH or self._left < 0 or "pattern" in rules:
@@ -98,7 +98,7 @@ class _Sampler:
 
 
 def _within(value: float, rules: Mapping[str, Any], step: float) -> float:
-    """The value, or the nearest that is within its bounds."""
+    """The value, or the nearest one that the constraints allow."""
     least = max(rules.get("ge", -math.inf), rules.get("gt", -math.inf) + step)
     most = min(rules.get("le", math.inf), rules.get("lt", math.inf) - step)
     return float(min(max(value, least), most))

@@ -1,6 +1,6 @@
-"""`rpcfw new`: a small project that runs at once, to be changed into one's own.
+"""`rpcfw new`: writes a small project that runs as it is.
 
-The files are written from the templates below, in which ``$Service`` is the name of the class.
+The files are made from the templates below, in which ``$Service`` stands for the name of the class.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rpcfw.cli.output import CommandError, Exit, put, say
 
 
 def new(name: str, parent: Path) -> None:
-    """Write a project folder. Raises CommandError when the name does not do or there is something already."""
+    """Write the project's folder. Raises CommandError if the name cannot be used or the folder is not empty."""
     words = re.findall(r"[A-Za-z0-9]+", name)
     service = "".join(word[:1].upper() + word[1:] for word in words)
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_-]*", name) or keyword.iskeyword(service):

@@ -1,4 +1,6 @@
-"""What `rpcfw sim run` does: play a scenario with many seeds and tell the sum, or replay one and show its timeline."""
+"""`rpcfw sim run`: plays a scenario with many seeds and prints a summary, or replays one seed and shows its
+timeline.
+"""
 
 from __future__ import annotations
 
@@ -11,23 +13,21 @@ from pathlib import Path
 
 from rpcfw.cli.output import CommandError, Exit, put, put_text, say, to_json
 from rpcfw.cli.progress import ProgressLine
-from rpcfw.testing.scenario import Outcome, ScenarioError, find, play
+from rpcfw.testing.scenario import ScenarioError, SeedOutcome, find, play
 from rpcfw.testing.seeds import LIMIT_S, Sweep
-from rpcfw.testing.timeline import as_html, as_text
+from rpcfw.testing.timeline import FAILURE_LINES, as_html, as_text
 
 LISTED = 50
-"""So many failing seeds are told to a person; a program gets them all."""
-TIMELINE_LINES = 200
-"""How much of the timeline of a run that failed is printed unasked: its end is where it failed."""
+"""Number of failing seeds to print. JSON has all of them."""
 _TELL_EVERY_S = 0.1
 
 
 def play_many(
     target: str, seeds: range, *, jobs: int | None, as_json: bool, limit_s: float | None = None
 ) -> None:
-    """Play seeds in processes of their own, and tell the sum. Exits with `Exit.FAILED` when one fails.
+    """Play seeds in several processes and print a summary. Exits with `Exit.FAILED` if one fails.
 
-    A seed that takes more than `limit_s` real seconds has failed.
+    A seed that takes longer than `limit_s` of real time counts as failed.
     """
     began_s = time.monotonic()
     sweep = Sweep(
@@ -60,7 +60,8 @@ def play_many(
         put(to_json(summary))
     else:
         _tell(target, failures)
-        played = f"{_simulated(events, virtual_s)}; " if events else ""  # a scenario may use no host at all
+        # a scenario without hosts has no events
+        played = f"{_simulated(events, virtual_s)}; " if events else ""
         put(f"{played}it took {_duration(took_s)}")
         put(f"seeds {len(seeds)}, violations {len(failures)}")
     if failures:
@@ -68,7 +69,7 @@ def play_many(
 
 
 def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: bool) -> None:
-    """Play one seed in this process and show what happened. Exits with `Exit.FAILED` when it fails."""
+    """Play one seed in this process and show what happened. Exits with `Exit.FAILED` if it fails."""
     try:
         scenario = find(target)
     except ScenarioError as error:
@@ -78,7 +79,7 @@ def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: b
     if page is not None:
         page.write_text(as_html(trace, title=f"{target}, seed {seed}"), encoding="utf-8")
         say(f"wrote {page}")
-    lines = None if whole else TIMELINE_LINES
+    lines = None if whole else FAILURE_LINES
     if as_json:
         told = dataclasses.asdict(outcome) | {"faults": played.simulation.faults()}
         put(to_json(told | {"timeline": as_text(trace).splitlines()} if whole else told))
@@ -89,7 +90,7 @@ def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: b
             faults = played.simulation.faults()
             if faults:
                 put_text(f"faults:\n{faults}\n")
-            if not whole and trace.recorded > TIMELINE_LINES:
+            if not whole and trace.recorded > FAILURE_LINES:
                 say("--trace prints the timeline from its beginning, --html FILE writes it as a web page")
             put_text(f"{outcome.error}\n")
         if outcome.events:
@@ -123,7 +124,7 @@ def _duration(seconds: float) -> str:
 
 
 class _Progress:
-    """What is told of the seeds played so far."""
+    """The progress of a run with many seeds."""
 
     def __init__(self, total: int, began_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self.done = 0
@@ -133,7 +134,7 @@ class _Progress:
         self._clock = clock
         self._line = ProgressLine(_TELL_EVERY_S, began_s, clock)
 
-    def played(self, outcome: Outcome) -> None:
+    def played(self, outcome: SeedOutcome) -> None:
         self.done += 1
         self._failed += outcome.error is not None
         if self._line.due():
@@ -142,5 +143,5 @@ class _Progress:
             self._line.show(f"{seeds}, violations {self._failed:,}, {_duration(left_s)} left")
 
     def clear(self) -> None:
-        """Wipe the line away, before something else is said."""
+        """Remove the progress line, before other output."""
         self._line.clear()

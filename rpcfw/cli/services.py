@@ -1,4 +1,4 @@
-"""`rpcfw services`: who provides what, as a table, as one that lives, or as JSON."""
+"""`rpcfw services`: shows which servers offer which services, as a table, a live table or JSON."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from rpcfw.cli.access import Access
-from rpcfw.cli.census import Entry, LiveCensus, census
+from rpcfw.cli.inventory import Entry, LiveInventory, take_inventory
 from rpcfw.cli.output import CommandError, Exit, put, put_table, say, table_of, to_json
 from rpcfw.cli.printable import as_cell, as_line
-from rpcfw.cli.reach import Reach, opened, transports_of
+from rpcfw.cli.targets import TargetServers, opened, transports_of
 from rpcfw.endpoint import SCHEMES
 from rpcfw.endpoint import without_password as shown
 from rpcfw.errors import Code, RpcError
@@ -40,22 +40,22 @@ HEADERS = (
     "NOTE",
 )
 _SPARED = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
-"""Left out where the terminal is narrow, in this order."""
+"""Columns to leave out in a narrow terminal, in this order."""
 _GAP = 3
 _NOTE_WIDTH = 40
-"""What is kept for reasons, where there are any."""
+"""Width that stays reserved for reasons, if there are any."""
 _LONGEST = 60
-"""Characters of a cell; what comes from a network may be of any length."""
+"""Longest text of a cell. Text from the network may have any length."""
 
 
 def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
-    """Print who provides what, once."""
+    """Print the table once."""
     url, transports = access.url, transports_of(*access.tls, access.url)
 
     async def take() -> list[Entry]:
         registry = await _registry_at(access, timeout_s)
         try:
-            return await census(registry, names, timeout_s, shown(url), transports)
+            return await take_inventory(registry, names, timeout_s, shown(url), transports)
         finally:
             await registry.close()
 
@@ -72,7 +72,7 @@ def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: floa
 
 
 def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
-    """Go on printing who provides what, as it changes, until interrupted."""
+    """Keep printing the table as it changes, until interrupted."""
     try:
         asyncio.run(_watch_on(access, names, as_json, timeout_s))
     except RpcError as error:
@@ -80,31 +80,31 @@ def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: 
 
 
 async def _registry_at(access: Access, timeout_s: float) -> Registry:
-    """The registry of a URL, or a list of what the server there serves."""
+    """Open the registry, or make one that lists the services of the server at this URL."""
     if not access.url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
         return opened(access.url)
-    async with Reach(access, timeout_s) as reach:
-        return StaticRegistry({info.name: [access.url] for info in await reach.infos()})
+    async with TargetServers(access, timeout_s) as servers:
+        return StaticRegistry({info.name: [access.url] for info in await servers.infos()})
 
 
 async def _watch_on(access: Access, names: Sequence[str], as_json: bool, timeout_s: float) -> None:
     url, transports = access.url, transports_of(*access.tls, access.url)
     registry = await _registry_at(access, timeout_s)
     try:
-        async with LiveCensus(registry, names, timeout_s, shown(url), transports) as live:
+        async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
             screen = _json_lines if as_json else _on_terminal if sys.stdout.isatty() else _on_change
             await screen(live, url, names)
     finally:
         await registry.close()
 
 
-async def _json_lines(live: LiveCensus, url: str, names: Sequence[str]) -> None:
+async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:
     async for entries in live:
         put(to_json([entry.document() for entry in entries]))
 
 
-async def _on_change(live: LiveCensus, url: str, names: Sequence[str]) -> None:
-    """For a file or a pipe: the table anew when anything but a load has changed."""
+async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+    """For a file or a pipe: print the table again whenever something other than the load has changed."""
     told: object = None
     async for entries in live:
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
@@ -118,7 +118,7 @@ async def _on_change(live: LiveCensus, url: str, names: Sequence[str]) -> None:
             put(_nothing(url, names))
 
 
-async def _on_terminal(live: LiveCensus, url: str, names: Sequence[str]) -> None:
+async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> None:
     from rich.console import Console, Group
     from rich.live import Live
     from rich.text import Text
@@ -133,14 +133,14 @@ async def _on_terminal(live: LiveCensus, url: str, names: Sequence[str]) -> None
             screen.update(Group(*parts), refresh=True)
 
 
-def _state(live: LiveCensus, url: str) -> str:
-    """The registry, and what keeps it from telling."""
+def _state(live: LiveInventory, url: str) -> str:
+    """The registry, and why its list may be out of date."""
     if live.problem:
         return f"{shown(url)} cannot be asked: {live.problem}"
     return f"{shown(url)} has not answered yet" if live.silent else shown(url)
 
 
-def _footing(live: LiveCensus, url: str, entries: Sequence[Entry]) -> str:
+def _footing(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
     servers = len({entry.registration.endpoint.address for entry in entries})
     time = f"{datetime.datetime.now().astimezone():%H:%M:%S}"
     return (
@@ -149,7 +149,7 @@ def _footing(live: LiveCensus, url: str, entries: Sequence[Entry]) -> str:
 
 
 def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
-    """Headers and rows, of so many columns as the terminal has room for."""
+    """Headers and rows, with as many columns as fit into the terminal."""
     columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
     note = min(_NOTE_WIDTH, max(map(len, columns[-1])))
@@ -187,7 +187,7 @@ def _since(seconds: float) -> str:
 
 
 def _fit(text: str, longest: int) -> str:
-    """Text of a stranger as a table may have it: one line, and not too long."""
+    """Text from the network as one line of limited length."""
     plain = as_cell(text)
     return plain if len(plain) <= longest else f"{plain[: longest - 3]}..."
 
@@ -198,7 +198,7 @@ def _nothing(url: str, names: Sequence[str]) -> str:
 
 
 def _named(error: RpcError, url: str) -> Exception:
-    """A registry that does not list names is told with the mend."""
+    """Add advice to the error if the registry does not list the names of services."""
     if error.code is not Code.UNIMPLEMENTED:
         return error
     return CommandError(

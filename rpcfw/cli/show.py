@@ -1,4 +1,4 @@
-"""`rpcfw list` and `rpcfw describe`: what a running server says about itself."""
+"""`rpcfw list` and `rpcfw describe`: show the services of a running server."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import asyncio
 
 from rpcfw.cli.access import Access
 from rpcfw.cli.notation import indented, messages, remarks, sample_call, signature
-from rpcfw.cli.output import CommandError, Exit, meant, put, put_table, put_text, say, to_json
+from rpcfw.cli.output import CommandError, Exit, put, put_table, put_text, say, suggestion, to_json
 from rpcfw.cli.printable import as_line
-from rpcfw.cli.reach import Reach
+from rpcfw.cli.targets import TargetServers
 from rpcfw.interface import Schema
 from rpcfw.interface.schema_file import document_of
 
 
 def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
-    """Print a line per service."""
+    """Print one line per service."""
 
     async def ask() -> list[Schema]:
-        async with Reach(access, timeout_s, tells=not as_json) as reach:
+        async with TargetServers(access, timeout_s, tells=not as_json) as servers:
             return [
                 {"name": s.name, "version": s.version, "methods": s.methods, "doc": s.doc}
-                for s in await reach.infos()
+                for s in await servers.infos()
             ]
 
     found = asyncio.run(ask())
@@ -35,14 +35,14 @@ def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
 
 
 def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool, timeout_s: float) -> None:
-    """Print a service, one of its methods, or everything the server has."""
+    """Print a service, one of its methods, or everything that the server has."""
 
     async def ask() -> tuple[list[Schema], str | None]:
-        async with Reach(access, timeout_s, tells=not as_json) as reach:
+        async with TargetServers(access, timeout_s, tells=not as_json) as servers:
             if name is None:
-                return [await reach.schema(service.name) for service in await reach.infos()], None
-            service, method = await reach.split(name)
-            return [await reach.schema(service)], method
+                return [await servers.schema(service.name) for service in await servers.infos()], None
+            service, method = await servers.split(name)
+            return [await servers.schema(service)], method
 
     schemas, method = asyncio.run(ask())
     if as_schema and method is not None:
@@ -58,12 +58,12 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
 
 
 def method_in(schema: Schema, name: str) -> Schema:
-    """A method's schema. Raises CommandError naming those that the service has."""
+    """The schema of a method. Raises CommandError naming the methods that exist."""
     found: Schema | None = schema["methods"].get(name)
     if found is None:
         known = ", ".join(schema["methods"])
         raise CommandError(
-            f"{schema['service']} has no method {name!r}; it has {known}{meant(name, schema['methods'])}",
+            f"{schema['service']} has no method {name!r}; it has {known}{suggestion(name, schema['methods'])}",
             Exit.REFUSED,
         )
     return found

@@ -1,6 +1,6 @@
-"""The end of a process that serves: it drains when told to stop, and does not wait for what never ends.
+"""Ending a process that serves: it drains when told to stop, and does not wait for handlers that never end.
 
-All of this works from other threads than that of the event loop, since a handler may block the loop.
+Everything here runs in threads other than the event loop's, as a handler may block the loop.
 """
 
 from __future__ import annotations
@@ -24,25 +24,28 @@ from rpcfw.cli.signals import SignalListener, asks_again
 from rpcfw.lifespan import PATIENCE_S
 
 STUCK_S = 1.0
-"""How long the interpreter waits for threads once the server has ended; then a handler's thread is stuck."""
+"""Seconds to wait for threads after the server has ended. Then a handler's thread is considered stuck."""
 CANCELLED_S = 1.5
-"""How long after the grace cancelled handlers, and what else runs on the loop, may take to end."""
+"""Seconds after the grace period that cancelled handlers and other tasks have to end."""
 SUPERVISOR_S = 3.0
-"""How long a worker that is signalled itself leaves it to its supervisor to say when to drain."""
+"""Seconds that a worker which received a signal itself waits for its supervisor to start the drain."""
 OUTPUT_S = 1.0
-"""How long the last words may take: who reads them may have stopped."""
-_STUCK = "a handler blocks its thread beyond the grace, or goes on after its cancellation: ending without it"
+"""Seconds that printing the last message may take, as the reader of the output may have stopped."""
+_STUCK = (
+    "a handler still blocks its thread after the grace period, or ignores its cancellation: ending without it"
+)
 
 
 class Shutdown:
-    """Drains a server when it is first asked to, and ends the process when it is asked again or drains too long.
+    """Drains a server at the first request to stop, and ends the process at the second one or if the drain takes too
+    long.
 
-    Enter it in the main thread before anything of the user's is imported: SIGTERM and SIGINT ask from then on.
+    Enter it in the main thread before importing the user's code. From then on SIGTERM and SIGINT are requests to stop.
 
     Args:
-        tell: is given what happens, for a person.
-        supervised: a supervisor says when to drain. A signal may be meant for the whole service, so that the supervisor
-            has it too; on its own it counts only after a while, and never ends the process at once.
+        tell: prints what happens.
+        supervised: a supervisor decides when to drain. Signals may be sent to all processes of a service, so a worker
+            first waits for its supervisor's order, and a signal never ends it at once.
     """
 
     def __init__(self, tell: Callable[[str], None], *, supervised: bool = False) -> None:
@@ -74,28 +77,34 @@ class Shutdown:
         return self._asked_at is not None
 
     def begin(self) -> None:
-        """From now on a request cancels this task, which closes what it has opened. Before, it ends the process."""
+        """From now on a request cancels the current task, which closes what it has opened.
+
+        Before this call, a request ends the process.
+        """
         with self._asking:
             self._loop, self._serving = asyncio.get_running_loop(), asyncio.current_task()
         self._signals.take_over()
 
     def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
-        """From now on there is a server to drain, and with a lifespan something to leave, however soon it is to end."""
+        """From now on a request drains this server.
+
+        With a lifespan, that is closed even if the process has to end at once.
+        """
         with self._asking:
             self._server, self._has_lifespan = server, has_lifespan
         self._signals.take_over()
 
     def patience_s(self) -> float:
-        """How long what is open may take to close: what is left of the grace, or a moment."""
+        """Seconds that closing resources may take: the rest of the grace period, but at least a moment."""
         left_s = 0.0 if self._ends_at is None or self._code else self._ends_at - monotonic()
         return max(left_s, PATIENCE_S)
 
     async def finished(self) -> None:
-        """Wait for the end of the drain, if one has begun."""
+        """Wait for the end of the drain, if one has started."""
         await asyncio.gather(*self._ending)
 
     def end(self) -> None:
-        """Everything has ended: end the process, and do not wait for what never ends."""
+        """End the process after everything has closed, without waiting for stuck threads."""
         if self._code:
             end_now(self._code)
         end_in_time()
@@ -108,10 +117,10 @@ class Shutdown:
         elif asks_again(number, monotonic() - self._asked_at):
             self._asked_at = monotonic()
             self._tell(f"{number.name} again: ending at once, {self._calls()} cut off")
-            self.hurry(128 + number)
+            self.end_soon(128 + number)
 
     def drain(self, reason: str, grace_s: float | None = None) -> None:
-        """Drain within the grace, which may be less than usual. Does nothing when asked before."""
+        """Start to drain, within a grace period that may be shorter than usual. Does nothing if a drain has started."""
         with self._asking:
             if self._asked_at is not None:
                 return
@@ -130,8 +139,11 @@ class Shutdown:
         self._tell(f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; again to end at once")
         self._on_loop(self._run, server.drain, grace_s)
 
-    def hurry(self, code: int) -> None:
-        """End at once with this code, but leave a lifespan first, within a moment; the next request does not wait."""
+    def end_soon(self, code: int) -> None:
+        """End the process with this exit code, after a moment for the lifespan to close.
+
+        The next request does not wait for that.
+        """
         if self._code or not self._has_lifespan or self._server is None:
             end_now(code)
         self._code = code
@@ -139,7 +151,7 @@ class Shutdown:
         self._on_loop(self._run, self._server.close)
 
     def _on_loop(self, function: Callable[..., object], *arguments: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the server has ended by itself
+        with contextlib.suppress(RuntimeError):  # the loop is closed, as the server has ended by itself
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(function, *arguments)
 
@@ -152,8 +164,13 @@ class Shutdown:
 
 
 def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
-    """End this process and those it started to compute, whatever they are doing, with a last word."""
-    with contextlib.suppress(RuntimeError):  # Python 3.12 starts no thread once the interpreter is ending
+    """End this process and its child processes at once, whatever they are doing.
+
+    Args:
+        code: the exit code.
+        tell: prints a last message.
+    """
+    with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads while the interpreter exits
         _after(OUTPUT_S, os._exit, code)
     for child in multiprocessing.active_children():
         child.kill()
@@ -165,9 +182,10 @@ def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
 
 
 def end_in_time(code: int = 0) -> None:
-    """Let the interpreter end, but not wait for a handler that blocks its thread; then end with this code."""
+    """Let the interpreter exit normally, but if a handler's thread is stuck, end the process with this code."""
     joined = threading.Event()
-    atexit.register(joined.set)  # called once all threads are joined, before what was registered earlier
+    # runs after all threads have been joined, and before handlers that were registered earlier
+    atexit.register(joined.set)
 
     def end_if_stuck() -> None:
         if not joined.wait(STUCK_S):

@@ -1,8 +1,8 @@
-"""SIGTERM and SIGINT, heard by a thread of their own whatever the main thread does.
+"""Receiving SIGTERM and SIGINT in a thread of their own, whatever the main thread is doing.
 
-Python runs signal handlers in the main thread, between two of its instructions. Code that blocks there in C, such as a
-database driver or NumPy, delays them for as long as it runs, and so does what blocks the event loop. The number of each
-signal is also written to a descriptor at once (`signal.set_wakeup_fd`): that is read here.
+Python runs signal handlers in the main thread, between two bytecode instructions. Code that blocks there in C, such as
+a database driver or NumPy, delays them, and so does anything that blocks the event loop. But Python also writes the
+number of each signal to a file descriptor at once (`signal.set_wakeup_fd`), which is read here.
 """
 
 from __future__ import annotations
@@ -21,17 +21,20 @@ SAME_REQUEST_S = 1.0
 
 
 def asks_again(number: signal.Signals, since_first_s: float) -> bool:
-    """Whether a further signal asks for an end at once, or repeats the request that came first.
+    """Whether a further signal is a new request, to end at once, or repeats the first one.
 
-    systemd signals every process of a service, and wrappers such as `uv run` pass on what they get, so one request may
-    arrive twice. A second Ctrl-C is a person's and always counts.
+    systemd signals every process of a service, and wrappers such as `uv run` pass signals on, so one request may arrive
+    twice. A second Ctrl-C always counts, as a person pressed it.
     """
     return number == signal.SIGINT or since_first_s >= SAME_REQUEST_S
 
 
 @contextlib.contextmanager
 def blocked() -> Iterator[None]:
-    """Start processes within it that will enter a `SignalListener`: until they do, signals wait for them."""
+    """Start processes that use `SignalListener` within this context.
+
+    Signals wait until the new process is ready for them.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
@@ -40,13 +43,13 @@ def blocked() -> Iterator[None]:
 
 
 class SignalListener:
-    """Calls `hear` with the number of each stop signal, in its own thread. Enter it in the main thread.
+    """Calls `hear` with the number of each stop signal, in a thread of its own. Enter it in the main thread.
 
-    From then on these signals do nothing else, and none is lost: as PID 1 of a container, a process never hears of a
-    signal that comes while it has no handler.
+    From then on these signals have no other effect, and none is lost. Without a handler, a process that is PID 1 of a
+    container would never notice them.
 
     Attributes:
-        hear: what is called; may be replaced.
+        hear: the function to call; it may be replaced.
     """
 
     def __init__(self, hear: Callable[[signal.Signals], None]) -> None:
@@ -70,8 +73,8 @@ class SignalListener:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None:
-            # The process ends now, which a signal that is passed on late must not cut short. The end of the interpreter
-            # takes away handlers, and leaves only this.
+            # The process ends now, and a late signal must not interrupt that. The interpreter removes handlers when it
+            # exits, but keeps SIG_IGN.
             for number in STOP_SIGNALS:
                 signal.signal(number, signal.SIG_IGN)
             return
@@ -85,11 +88,11 @@ class SignalListener:
             os.close(descriptor)
 
     def take_over(self) -> bool:
-        """Read signals before the event loop does, which takes the descriptor for itself when it begins to run. It is
-        passed the numbers of all other signals.
+        """Read signals before the event loop does, which claims the wakeup descriptor for itself when it starts. The
+        loop still gets the numbers of all other signals.
 
-        Handlers that were installed meanwhile are replaced. Returns whether the descriptor was not ours. Call it in the
-        main thread.
+        Handlers that were installed in the meantime are replaced. Call it in the main thread. Returns whether another
+        descriptor had been set.
         """
         self._handle()
         own = self._written.fileno()
@@ -97,16 +100,17 @@ class SignalListener:
         if other in (own, -1):
             return other == -1
         with contextlib.suppress(OSError):
-            self._others.append(os.dup(other))  # a copy stays valid when the loop closes its own
+            self._others.append(os.dup(other))  # the copy stays valid when the loop closes its own descriptor
         return True
 
     def _handle(self) -> None:
         for number in STOP_SIGNALS:
             signal.signal(number, self._in_main_thread)
-            signal.siginterrupt(number, False)  # system calls of handlers go on
+            signal.siginterrupt(number, False)  # interrupted system calls of handlers continue
 
     def _in_main_thread(self, number: int, frame: FrameType | None) -> None:
-        if self.take_over():  # somebody took the descriptor meanwhile, so the thread has not heard
+        # another descriptor was set in the meantime, so the thread has not seen this signal
+        if self.take_over():
             with contextlib.suppress(OSError):
                 self._written.send(bytes([number]))
 

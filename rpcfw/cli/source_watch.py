@@ -1,7 +1,7 @@
-"""`rpcfw run --reload`: which files a module was made of, and when one of them changes.
+"""`rpcfw run --reload`: finds the source files of a module, and notices when they change.
 
-It looks at them a few times a second. That needs no library, works on every file system, and costs little: only folders
-with files that were imported are looked at.
+It polls them several times a second. That needs no library and works on every file system. It is cheap, because only
+folders with imported files are watched.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from rpcfw.cli.target import LIBRARIES, RPCFW
+from rpcfw.cli.app_loader import LIBRARIES, RPCFW
 
 POLL_S = 0.25
 QUIET_S = 0.1
-"""Files that are written one after the other, or by way of a new name, are one change once nothing moves this long."""
+"""Seconds without a further change after which a change is complete.
+
+Editors write several files, or replace a file by a new one.
+"""
 
 
 def own_files(error: BaseException | None = None) -> list[str]:
-    """The files of the user's that this process has imported, and those in which an import failed."""
+    """The user's source files that this process has imported, and those in which an import failed."""
     files = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
     while error is not None:
         if isinstance(error, SyntaxError):
@@ -42,11 +45,11 @@ def own_files(error: BaseException | None = None) -> list[str]:
 
 
 class SourceWatch:
-    """Tells when a Python file changes, comes or goes in one of the folders of some files.
+    """Notices when a Python file in one of the watched folders is changed, added or removed.
 
     Attributes:
-        folders: where it looks.
-        changes: how many there were.
+        folders: the watched folders.
+        changes: number of changes so far.
     """
 
     def __init__(self) -> None:
@@ -62,7 +65,7 @@ class SourceWatch:
         self._seen.update(_found_in(new))
 
     async def run(self, on_change: Callable[[Sequence[str]], None]) -> None:
-        """Look until cancelled. The function is told the names of the files of each change."""
+        """Poll until cancelled. `on_change` is called with the names of the changed files."""
         while True:
             names = await self.changed()
             self.changes += 1
@@ -71,7 +74,7 @@ class SourceWatch:
             self._next = asyncio.Event()
 
     async def next_change(self, ending: asyncio.Event) -> None:
-        """Wait for the next change that `run` sees, or for this event."""
+        """Wait for the next change that `run` notices, or for this event."""
         either = [asyncio.ensure_future(event.wait()) for event in (self._next, ending)]
         try:
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -80,7 +83,7 @@ class SourceWatch:
                 waiting.cancel()
 
     async def changed(self) -> list[str]:
-        """Wait for a change and for its end. Returns the names of the files."""
+        """Wait for a change to complete. Returns the names of the files."""
         while True:
             await asyncio.sleep(POLL_S)
             found = dict(_found_in(self.folders))
@@ -94,12 +97,14 @@ class SourceWatch:
                 found = later
             names = sorted(_shown(path) for path in _different(self._seen, found))
             self._seen = found
-            if names:  # what was written may have been taken back
+            if names:  # empty if the change was undone
                 return names
 
 
 def _found_in(folders: Iterable[Path]) -> Iterator[tuple[Path, tuple[int, ...]]]:
-    """The Python files in some folders, and the packages there, since what could not be imported may come as one."""
+    """The Python files in some folders, and the packages there, since a module that could not be imported may be added
+    as one.
+    """
     for folder in folders:
         with contextlib.suppress(OSError), os.scandir(folder) as entries:
             for entry in entries:
@@ -109,7 +114,7 @@ def _found_in(folders: Iterable[Path]) -> Iterator[tuple[Path, tuple[int, ...]]]
                     path = folder / entry.name / "__init__.py"
                 else:
                     continue
-                with contextlib.suppress(OSError):  # there is none, or it has just gone
+                with contextlib.suppress(OSError):  # there is no such file, or it was just removed
                     status = path.stat()
                     yield path, (status.st_mtime_ns, status.st_size, status.st_ino)
 

@@ -1,8 +1,8 @@
-"""Values as a person or a program writes them, by the types that a schema declares, and replies as JSON.
+"""Converting values between text and the declared types of a schema, and replies to JSON.
 
-``key=value`` is read as the parameter's type says: numbers, true and false, text without quotes, JSON for what has
-parts, durations in seconds or ISO 8601. Bytes are text in UTF-8, ``base64:...``, or, typed on the command line,
-``@FILE``, which also stands for JSON in a file; in replies ``base64:...``.
+``key=value`` is read by the type of the parameter: numbers, true and false, text without quotes, JSON for lists and
+messages, durations in seconds or ISO 8601. Bytes are UTF-8 text or ``base64:...``. On the command line, ``@FILE``
+stands for bytes or JSON in a file. Replies show bytes as ``base64:...``.
 """
 
 from __future__ import annotations
@@ -27,21 +27,24 @@ _WITH_PARTS = ("array", "set", "tuple", "map", "ref")
 
 
 class ValueProblem(ValueError):
-    """A value does not fit its declared type. The message names it by its path, and how to write it."""
+    """A value does not fit its declared type. The message names its path, and says how to write it."""
 
 
 class ValueReader:
-    """Reads what was written for the types of one service.
+    """Reads values for the types of one service.
 
     Args:
-        definitions: those of the service's schema.
+        definitions: of the service's schema.
     """
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
 
     def from_text(self, text: str, schema: Schema, path: str) -> Any:
-        """The value of ``path=text`` on a command line, where ``@FILE`` stands for content. Raises ValueProblem."""
+        """Read the value in ``path=text`` from a command line, where ``@FILE`` stands for its content.
+
+        Raises ValueProblem.
+        """
         kind = schema["kind"]
         if text.startswith("@") and _has_parts(schema):
             return self.from_json(self._parsed_file(text, path), schema, path)
@@ -64,9 +67,10 @@ class ValueReader:
         return self.from_json(text, schema, path)
 
     def from_json(self, value: Any, schema: Schema, path: str) -> Any:
-        """A parsed JSON value as it crosses the wire. What does not fit is left for the server to refuse by name.
+        """Convert a parsed JSON value to the form that is sent. Most mistakes are left for the server to report.
 
-        Raises ValueProblem for what the server would pass over or could not tell: unknown fields, broken base64.
+        Raises ValueProblem for those that the server would ignore or could not explain: unknown fields and invalid
+        base64.
         """
         kind = schema["kind"]
         if kind == "bytes" and isinstance(value, str):
@@ -131,7 +135,7 @@ class ValueReader:
         return self.from_text(text, textual, path)
 
     def _member(self, value: Any, union: Schema) -> Schema | None:
-        """The member of a union that a JSON value can only belong to, None where there is none."""
+        """The only member of a union that a JSON value can belong to; None if there is none."""
         members = [member for member in union["members"] if self._takes(member, value)]
         if len(members) > 1 and isinstance(value, dict) and "discriminator" in union:
             field = union["discriminator"]
@@ -217,7 +221,7 @@ class ValueReader:
 
 
 def jsonable(value: Any) -> Any:
-    """A value off the wire as JSON has it: bytes as ``base64:...``, times in ISO 8601, keys as text."""
+    """Convert a received value for JSON: bytes to ``base64:...``, times to ISO 8601, keys to text."""
     if isinstance(value, dict):
         return {
             key if isinstance(key, str) else str(jsonable(key)): jsonable(item) for key, item in value.items()
@@ -243,7 +247,7 @@ def _json_or_text(text: str, path: str) -> Any:
 
 
 def _has_parts(schema: Schema) -> bool:
-    """Whether a value can only be written as JSON."""
+    """Whether values of a type can only be written as JSON."""
     if schema["kind"] == "union":
         members = [member for member in schema["members"] if member["kind"] != "null"]
         return all(map(_has_parts, members))
@@ -251,7 +255,7 @@ def _has_parts(schema: Schema) -> bool:
 
 
 def content_of(text: str, path: str) -> bytes:
-    """What the file holds that ``@FILE`` names."""
+    """Read the file that ``@FILE`` names."""
     try:
         return Path(text[1:]).expanduser().read_bytes()
     except OSError as error:

@@ -1,4 +1,4 @@
-"""What a worker of `rpcfw run --workers` and its supervisor tell each other: a line of JSON for each message."""
+"""The messages between a worker of `rpcfw run --workers` and its supervisor. Each is a line of JSON."""
 
 from __future__ import annotations
 
@@ -11,39 +11,42 @@ from typing import Any, Self
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Message:
     def to_line(self) -> bytes:
-        """As it crosses the link."""
+        """Encode the message."""
         return f"{json.dumps(dataclasses.asdict(self))}\n".encode()
 
     @classmethod
     def from_line(cls, line: bytes) -> Self:
-        """Read it."""
+        """Decode a message."""
         told: dict[str, Any] = json.loads(line)
         return cls(**told)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PortRequest(_Message):
-    """Where a worker wants to listen that was not told where. It waits for an `Order` with the ports."""
+    """The endpoints of a worker's server, if the command line names none.
+
+    The worker waits for an `Order` with the reserved ports.
+    """
 
     listen: Sequence[str]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sources(_Message):
-    """The files that a worker was made of, or in which its import failed, where they are watched."""
+    """The source files that a worker has imported, or where its import failed. Sent with ``--reload`` only."""
 
     files: Sequence[str]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Word(_Message):
-    """What a worker says of itself, once it serves and again after each change.
+class WorkerStatus(_Message):
+    """The status of a worker. Sent when it starts to serve, and after each change.
 
     Attributes:
-        hint: a command line to try.
+        hint: an example command line.
         services: names and versions.
-        unhealthy: those that do badly.
-        grace_s: how long it waits for calls when it drains; 0 where it was told.
+        unhealthy: the names of the services that are not healthy.
+        grace_s: the grace period of the worker's server, in seconds.
     """
 
     hint: str
@@ -54,11 +57,11 @@ class Word(_Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Order(_Message):
-    """What a worker is to do: one of these.
+    """An order to a worker. One of the fields is set.
 
     Attributes:
-        listen: listen at these endpoints, whose ports are reserved.
-        drain_s: drain within these seconds.
+        listen: listen on these endpoints, whose ports are reserved.
+        drain_s: drain within this time.
         code: end at once with this exit code.
     """
 
@@ -67,9 +70,9 @@ class Order(_Message):
     code: int = 0
 
 
-def message_of(line: bytes) -> PortRequest | Sources | Word:
-    """What a worker said."""
+def message_of(line: bytes) -> PortRequest | Sources | WorkerStatus:
+    """Decode a message from a worker."""
     for kind, field in ((PortRequest, b'{"listen"'), (Sources, b'{"files"')):
         if line.startswith(field):
             return kind.from_line(line)
-    return Word.from_line(line)
+    return WorkerStatus.from_line(line)

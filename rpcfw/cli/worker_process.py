@@ -1,4 +1,4 @@
-"""A worker of `rpcfw run --workers` as its supervisor has it: a process, and the link to it."""
+"""A worker of `rpcfw run --workers` as its supervisor sees it: a process, and the link to it."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from rpcfw.cli.worker_messages import Order
 
 @dataclasses.dataclass(eq=False)
 class WorkerProcess:
-    """A process that was started, and is told what to do over its link.
+    """A running worker, which takes orders over its link.
 
     Attributes:
-        number: that of its place among the workers, which its successors have as well.
-        process: where it runs.
+        number: from 1 to the number of workers. A worker's replacement has the same number.
+        process: the operating system's process.
     """
 
     number: int
@@ -32,23 +32,23 @@ class WorkerProcess:
 
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
-        """Start a fresh interpreter that serves. Only one at a time: they share what is blocked meanwhile."""
+        """Start a fresh interpreter that serves. Start one at a time, as signals are blocked meanwhile."""
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs, blocked():
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "rpcfw.cli.worker", str(theirs.fileno())),
                 json.dumps(dataclasses.asdict(options)),
-                # a debugger has the terminal where code is worked on
+                # with --reload, a debugger may need the terminal
                 stdin=None if options.reload else asyncio.subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                # else Ctrl-C in a terminal reaches the supervisor alone, which passes it on once
+                # in its own group, a worker does not get Ctrl-C from the terminal; the supervisor passes it on once
                 process_group=None if options.reload else 0,
             )
         return cls(number, process, ours)
 
     async def line(self) -> bytes | None:
-        """The next line that it sends; None when it has ended."""
+        """The next line from the worker; None when it has ended."""
         loop = asyncio.get_running_loop()
         while b"\n" not in self._rest:
             with contextlib.suppress(ConnectionError):
@@ -61,29 +61,31 @@ class WorkerProcess:
         return line
 
     def order(self, order: Order) -> None:
-        """Tell it what to do. Not by a signal: it may have that from others as well, who mean the whole service."""
-        with contextlib.suppress(OSError):  # it has ended
+        """Send an order. A signal would be ambiguous: other programs may send one that is meant for the whole
+        service.
+        """
+        with contextlib.suppress(OSError):  # the worker has ended
             self._link.send(order.to_line())
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the process."""
         with contextlib.suppress(ProcessLookupError):
             self.process.kill()
 
     async def ended(self) -> int:
-        """Wait for its end, however it comes. Returns the exit code, or the signal's number below zero."""
+        """Wait for the end of the process. Returns its exit code, or a signal's number as a negative value."""
         return await self.process.wait()
 
     def forget(self) -> None:
-        """Close the link to one that has ended."""
+        """Close the link after the process has ended."""
         self._link.close()
 
     def __str__(self) -> str:
         return f"worker {self.number} (pid {self.process.pid})"
 
 
-def how(code: int) -> str:
-    """How a process ended, in words."""
+def exit_reason(code: int) -> str:
+    """Describe how a process ended."""
     if code >= 0:
         return f"ended with exit code {code}"
     try:

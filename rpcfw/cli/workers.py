@@ -1,8 +1,9 @@
-"""`rpcfw run --workers N`: a supervisor of fresh processes that share one port.
+"""`rpcfw run --workers N`: a supervisor of processes that share one port.
 
-It imports nothing of the user's: it holds the port, starts workers, starts again those that crash, tells them when to
-drain, and sees to registries and probes for all of them. After the pre-fork servers (nginx, gunicorn), without the
-fork: no state is copied, and the kernel spreads the connections over the workers (SO_REUSEPORT).
+The supervisor imports none of the user's code. It reserves the port, starts workers and restarts those that crash,
+tells them when to drain, and handles registries and probes for all of them. The model is that of pre-fork servers such
+as nginx and gunicorn, but without fork: no state is copied, and the kernel distributes connections over the workers
+(SO_REUSEPORT).
 """
 
 from __future__ import annotations
@@ -16,45 +17,47 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from rpcfw.cli.crew import Crew
 from rpcfw.cli.log import start_logging
 from rpcfw.cli.metrics import page, sockets
 from rpcfw.cli.output import Exit, say
-from rpcfw.cli.places import PlaceOptions, Places
 from rpcfw.cli.ports import reserve
+from rpcfw.cli.registrations import RegistrationOptions, Registrations
 from rpcfw.cli.run import GRACE_S, LATE_S, RunOptions
 from rpcfw.cli.shutdown import end_now
 from rpcfw.cli.signals import SignalListener, asks_again
 from rpcfw.cli.source_watch import SourceWatch
-from rpcfw.cli.worker_messages import Order, PortRequest, Word, message_of
-from rpcfw.cli.worker_process import WorkerProcess, how
+from rpcfw.cli.worker_group import WorkerGroup
+from rpcfw.cli.worker_messages import Order, PortRequest, WorkerStatus, message_of
+from rpcfw.cli.worker_process import WorkerProcess, exit_reason
 from rpcfw.endpoint import Endpoint
 from rpcfw.transport import without_overlap
 
 FIRST_DELAY_S = 0.1
 MAX_DELAY_S = 10.0
 STEADY_S = 30.0
-"""A worker that lived this long did not crash at its start: the next delay is the first one again."""
+"""A worker that ran for this long did not crash at its start, so the delays start again at the first one."""
 HURRY_S = 5.0
-"""How long workers that are to end at once may take to leave what they have open."""
+"""Seconds that workers have to close their resources when they are told to end at once."""
 MAX_FAILED_STARTS = 5
-"""So many workers in a row may end before they serve while no other one does; then the supervisor ends as well."""
+"""The supervisor gives up after this number of failed starts in a row while no worker is serving."""
 RENEWAL_S = 1.0
-"""How long calls may take to end when files have changed."""
+"""Seconds that calls in progress have to end after a file has changed."""
 SIGNALLED_S = 0.5
-"""Where a service manager signals all processes of a service, the supervisor is signalled this soon after a worker."""
+"""If a service manager signals all processes of a service, the supervisor's signal arrives within this time after a
+worker's.
+"""
 
 _UNSHARED = ("unix", "udp", "mem")
 
 
 def run_workers(options: RunOptions, count: int) -> None:
-    """Supervise `count` workers until told to stop. Exits with the code of what went wrong, if anything did."""
+    """Supervise `count` workers until told to stop. Exits with a worker's exit code if one failed."""
     with contextlib.ExitStack() as held:
         signals = held.enter_context(SignalListener(lambda _: end_now(0)))
-        place = options.place or PlaceOptions()
-        if place.register:
-            start_logging()  # how the registries do
-        supervisor = Supervisor(dataclasses.replace(options, place=None), count, place, held)
+        registration = options.registration or RegistrationOptions()
+        if registration.register:
+            start_logging()  # logs problems with the registries
+        supervisor = Supervisor(dataclasses.replace(options, registration=None), count, registration, held)
         if options.listen:
             supervisor.reserve(options.listen)
         code = asyncio.run(supervisor.run(signals))
@@ -67,13 +70,13 @@ class Supervisor:
 
     Args:
         options: for every worker.
-        count: how many workers.
-        place: registries and probes of all of them.
-        held: keeps the ports until it is left.
+        count: number of workers.
+        registration: registries and probes for all of them together.
+        held: keeps the ports reserved until it is closed.
     """
 
     def __init__(
-        self, options: RunOptions, count: int, place: PlaceOptions, held: contextlib.ExitStack
+        self, options: RunOptions, count: int, registration: RegistrationOptions, held: contextlib.ExitStack
     ) -> None:
         self._options = options
         self._grace_s = GRACE_S if options.grace_s is None else options.grace_s
@@ -90,48 +93,49 @@ class Supervisor:
         self._starting = asyncio.Lock()
         self._stopping = asyncio.Event()
         self._asked_at: float | None = None
-        self._crew = Crew()
-        crew: Any = self._crew  # to a place what a Server is
-        self._places = Places(crew, place)
+        self._group = WorkerGroup()
+        group: Any = self._group  # it has all that `Registrations` needs of a Server
+        self._registrations = Registrations(group, registration)
         self._all_serve = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving: asyncio.Task[None] | None = None
 
     def reserve(self, listen: Sequence[str]) -> None:
-        """Take the ports of all workers, before any of them listens.
+        """Reserve the ports of all workers, before any of them listens.
 
         Raises:
-            CommandError: these endpoints cannot be shared, or clients of a registry could not connect there.
+            CommandError: these endpoints cannot be shared, or clients of a registry could not connect to them.
             OSError: a port is taken.
         """
         endpoints = without_overlap([Endpoint.parse(url) for url in listen])
         reserved = [
-            # one process at a time may have anything; what has a port keeps it meanwhile
+            # With --reload there is one process at a time, so any endpoint will do. A port stays reserved between two
+            # processes.
             str(endpoint if self._watch and endpoint.scheme in _UNSHARED else reserve(endpoint, self._held))
             for endpoint in endpoints
         ]
-        self._places.check(reserved)
-        self._crew.listen_at(reserved)
+        self._registrations.check(reserved)
+        self._group.listen_at(reserved)
         self._options = dataclasses.replace(self._options, listen=reserved)
 
     async def run(self, signals: SignalListener) -> int:
-        """Until a signal, or until the workers turn out not to be able to start. Returns the exit code.
+        """Run until a signal arrives, or until the workers turn out to be unable to start. Returns the exit code.
 
-        Raises what registries and probes are refused for.
+        Raises the error of a registry or a probe that cannot be used.
         """
-        async with page(self._metrics, self._sockets), self._places as places:
+        async with page(self._metrics, self._sockets), self._registrations as registrations:
             loop = asyncio.get_running_loop()
 
             def pass_on(number: signal.Signals) -> None:
-                with contextlib.suppress(RuntimeError):  # the loop is closed: all workers have ended
+                with contextlib.suppress(RuntimeError):  # the loop is closed, as all workers have ended
                     loop.call_soon_threadsafe(self._signalled, number)
 
             signals.hear = pass_on
             signals.take_over()
-            keepers = [loop.create_task(self._keep(number)) for number in range(1, self._count + 1)]
-            others = [loop.create_task(self._kill_the_late()), loop.create_task(self._take(places))]
+            keepers = [loop.create_task(self._keep_running(number)) for number in range(1, self._count + 1)]
+            others = [loop.create_task(self._kill_overdue()), loop.create_task(self._register(registrations))]
             if self._watch is not None:
-                others.append(loop.create_task(self._watch.run(self._renew)))
+                others.append(loop.create_task(self._watch.run(self._restart)))
             try:
                 await asyncio.gather(*keepers)
             finally:
@@ -142,62 +146,63 @@ class Supervisor:
             raise self._failure
         return self._code
 
-    async def _take(self, places: Places) -> None:
-        """Take the places once all workers serve; stop if that cannot be."""
+    async def _register(self, registrations: Registrations) -> None:
+        """Register once all workers serve; stop if a registry refuses."""
         await self._all_serve.wait()
         try:
-            await places.take()
+            await registrations.register()
         except Exception as error:
             self._fail(error)
 
-    async def _keep(self, number: int) -> None:
-        """One worker, and its successors."""
+    async def _keep_running(self, number: int) -> None:
+        """Keep one worker running, and replace it when it crashes."""
         loop = asyncio.get_running_loop()
         crashes = 0
         while not self._ending.is_set():
             started_at, changes = loop.time(), self._watch.changes if self._watch else 0
             worker = await self._start(number)
-            ready = await self._hear(worker)
-            following = loop.create_task(self._follow(worker))
+            ready = await self._wait_until_serving(worker)
+            following = loop.create_task(self._follow_status(worker))
             try:
                 code = await worker.ended()
             finally:
                 following.cancel()
-                self._crew.lost(number)
+                self._group.remove(number)
             await asyncio.wait([following])
             self._workers.discard(worker)
             worker.forget()
             if self._watch is not None and not self._ending.is_set():
                 if changes == self._watch.changes:
-                    say(f"it {how(code)}, and starts again when a file changes")
+                    say(f"it {exit_reason(code)}, and starts again when a file changes")
                     await self._watch.next_change(self._ending)
                 continue
             if await self._is_ending(code):
-                self._ended(worker, code)
+                self._check_exit(worker, code)
                 return
             self._failed_starts = 0 if ready else self._failed_starts + 1
-            is_lost = self._failed_starts >= MAX_FAILED_STARTS and not self._crew.is_serving
+            is_lost = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
             if not ready and (is_lost or len(self._served) < self._count):
-                say(f"{worker} {how(code)} before it served; stopping")
+                say(f"{worker} {exit_reason(code)} before it served; stopping")
                 self._code = code if code > 0 else Exit.FAILED
                 self._stop(self._grace_s)
                 return
             crashes = 1 if loop.time() - started_at >= STEADY_S else crashes + 1
             delay_s = min(MAX_DELAY_S, FIRST_DELAY_S * 2 ** (crashes - 1))
-            say(f"{worker} {how(code)}; a new one starts in {delay_s:g} s")
+            say(f"{worker} {exit_reason(code)}; a new one starts in {delay_s:g} s")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
                     await self._ending.wait()
 
-    def _renew(self, names: Sequence[str]) -> None:
-        """Have the worker end, for a new one to start."""
+    def _restart(self, names: Sequence[str]) -> None:
+        """Have the worker drain, so that a new one starts."""
         say(f"{', '.join(names)} changed: starting again")
         for worker in self._workers:
             worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
 
     async def _is_ending(self, code: int) -> bool:
-        """Whether a worker with this exit code ended because all are to end."""
-        if code in (0, -signal.SIGTERM):  # somebody told it to, and may be about to tell the supervisor
+        """Whether a worker with this exit code ended because the whole service is being stopped."""
+        # someone stopped the worker, and may be about to stop the supervisor as well
+        if code in (0, -signal.SIGTERM):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SIGNALLED_S):
                     await self._ending.wait()
@@ -212,33 +217,33 @@ class Supervisor:
             worker.order(Order(drain_s=self._grace_s))
         return worker
 
-    async def _hear(self, worker: WorkerProcess) -> bool:
-        """Wait until the worker serves. False when it ended before."""
+    async def _wait_until_serving(self, worker: WorkerProcess) -> bool:
+        """Wait until the worker serves. Returns False if it ended before."""
         while (line := await worker.line()) is not None:
-            word = message_of(line)
-            if isinstance(word, Word):
+            status = message_of(line)
+            if isinstance(status, WorkerStatus):
                 break
-            if isinstance(word, PortRequest):
-                self._give_ports(worker, word)
+            if isinstance(status, PortRequest):
+                self._give_ports(worker, status)
             elif self._watch is not None:
-                self._watch.add(word.files)
+                self._watch.add(status.files)
         else:
             return False
-        self._crew.heard(worker.number, word)
+        self._group.update(worker.number, status)
         if self._options.grace_s is None:
-            self._grace_s = word.grace_s
+            self._grace_s = status.grace_s
         if worker.number not in self._served:
             self._served.add(worker.number)
             if len(self._served) == self._count:
                 if self._watch is None:
                     say(f"{self._count} workers serve (supervisor pid {os.getpid()})")
-                if word.hint:
-                    say(f"call {'it' if self._watch else 'them'}: {word.hint}")
+                if status.hint:
+                    say(*f"call {'it' if self._watch else 'them'}: {status.hint}".splitlines())
                 self._all_serve.set()
         return True
 
     def _give_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
-        """Have a worker listen where its server says. What the first one asks for holds for all."""
+        """Reserve the ports that a worker's server wants. The first worker's request decides for all."""
         if not self._options.listen:
             try:
                 self.reserve(request.listen)
@@ -247,13 +252,13 @@ class Supervisor:
                 return
         worker.order(Order(listen=self._options.listen))
 
-    async def _follow(self, worker: WorkerProcess) -> None:
-        """Hear how the services of a worker do."""
+    async def _follow_status(self, worker: WorkerProcess) -> None:
+        """Record each status that a worker reports."""
         while (line := await worker.line()) is not None:
-            self._crew.heard(worker.number, Word.from_line(line))
+            self._group.update(worker.number, WorkerStatus.from_line(line))
 
     def _fail(self, error: Exception) -> None:
-        """Stop because of this, which is told at the end."""
+        """Stop because of this error, which `run` raises at the end."""
         if self._failure is None:
             self._failure = error
         self._stop(self._grace_s)
@@ -287,11 +292,11 @@ class Supervisor:
             worker.kill()
 
     async def _leave(self) -> None:
-        """Give the places back, and then stop."""
+        """Leave the registries, and then stop."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._grace_s
-        await self._crew.part(self._grace_s)
-        self._crew.health.end()
+        await self._group.leave_registries(self._grace_s)
+        self._group.health.end()
         self._stop(max(0.0, ends_at - loop.time()))
 
     def _stop(self, grace_s: float) -> None:
@@ -300,13 +305,16 @@ class Supervisor:
         for worker in self._workers:
             worker.order(Order(drain_s=grace_s))
 
-    def _ended(self, worker: WorkerProcess, code: int) -> None:
-        """A worker that was told to stop has. One that had not begun to serve ends by the signal itself."""
+    def _check_exit(self, worker: WorkerProcess, code: int) -> None:
+        """Check the exit code of a worker that was told to stop.
+
+        One that had not started to serve is ended by the signal itself.
+        """
         if code not in (0, -signal.SIGTERM) and not self._code:
-            say(f"{worker} {how(code)} while it drained")
+            say(f"{worker} {exit_reason(code)} while it drained")
             self._code = Exit.FAILED
 
-    async def _kill_the_late(self) -> None:
+    async def _kill_overdue(self) -> None:
         await self._stopping.wait()
         await asyncio.sleep(self._grace_s + LATE_S)
         for worker in self._workers:

@@ -1,1 +1,1 @@
-"""A fleet as one handler: nodes found by a registry, watched by heartbeats, and one of them picked for each call."""
+"""Several nodes as one handler: found by a registry, watched by heartbeats, and one of them picked for each call."""

@@ -1,7 +1,7 @@
-"""The careful way to a node: routers, breakers, what was tried before, and the balancer, in this order.
+"""Chooses a node under constraints: routers, breakers, what was tried before, and the balancer, in this order.
 
-For calls that are retried, routed or explained, and while a breaker is not closed; what such a call hears of it stands
-in its route. Which nodes there are to choose from is decided in `pool`.
+This is for calls that are retried, routed or explained, and for times when a breaker is not closed. Where a call has a
+route, it notes each decision there. Which nodes there are to choose from is decided in `known_nodes`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Choice:
         self._balancer = balancer
 
     def narrow(self, nodes: Sequence[Node], call: Call, now: float) -> Node:
-        """The one of these that takes a call. Raises RpcError UNAVAILABLE where a router or the breakers let none."""
+        """Choose one of these nodes for a call. Raises RpcError UNAVAILABLE where routers or breakers leave none."""
         route = call.route
         note = route.note if route is not None else None
         for router in self._options.routers:

@@ -1,7 +1,7 @@
-"""The cluster: what a client with several nodes sends its calls to. Pools by service, peers by address, one registry.
+"""The handler of a client with several nodes: one pool for each service, one peer for each endpoint, and one registry.
 
-Wiring and lifetime; who may take a call is decided in `pool`, who can be reached in `peer`. Source of the shape:
-Finagle's, where a balancer is itself a service.
+Here these are wired and closed. Who may take a call is decided in `pool`, who can be reached in `peer`. After Finagle,
+where a balancer is itself a service.
 """
 
 from __future__ import annotations
@@ -16,18 +16,19 @@ from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any
 
 from rpcfw.balancer import Balancer
-from rpcfw.call import Attempter, Call, Recover
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.call import Call, Recover, RetryableHandler
+from rpcfw.cluster.events import ClusterEvent, EventKind
+from rpcfw.cluster.fast_path import FastPath, call_at_node
 from rpcfw.cluster.guests import Guests
 from rpcfw.cluster.handover import moved
 from rpcfw.cluster.node import Node
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.cluster.peer import Peer, Setting
+from rpcfw.cluster.peer import Peer, PeerResources
 from rpcfw.cluster.pool import Pool
 from rpcfw.cluster.silence import LOOK_S, SilenceWatch
-from rpcfw.connection.attempts import Abandoned
-from rpcfw.connection.call_path import CHOSEN, Choose, make_call
-from rpcfw.connection.channel import Shared
+from rpcfw.connection.attempts import Abandoned, Unsent
+from rpcfw.connection.connector import Shared
+from rpcfw.connection.datagram import has_transport
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry
@@ -36,20 +37,20 @@ from rpcfw.transport import Transport
 logger = logging.getLogger("rpcfw.cluster")
 
 _WATCH_AGAIN_S = 1.0
-"""A registry whose watch raises, which none should, is watched again after this time."""
+"""After this time a registry is watched again whose watch has raised an exception."""
 _ASK_REGISTRY_S = 1.0
 MAX_COUNTS = 10_000
-"""So many pairs of an event and an endpoint are counted; further endpoints are not."""
+"""The number of pairs of an event and an endpoint that are counted; further endpoints are not."""
 
 
-class Cluster(Attempter):
+class Cluster(RetryableHandler):
     """Several nodes as one handler. Nothing is opened before the first call.
 
     Args:
         source: a registry, or endpoints that all serve every service.
         balancer: picks a node for each call.
         options: how nodes are watched and chosen.
-        shared: how connections are kept, and what they share; some of it is stricter in a cluster.
+        shared: what all connections share. Some of its options are made stricter for a cluster.
         transports: by scheme; a node of any other scheme is passed over.
     """
 
@@ -72,8 +73,8 @@ class Cluster(Attempter):
             max_backoff_s=min(connection.max_backoff_s, options.max_backoff_s),
             idle_s=None,  # heartbeats need a connection
         )
-        self.quick: dict[str, Choose] = {}
-        self._setting = Setting(options, shared, transports)
+        self.fast_paths: dict[str, FastPath] = {}
+        self._peer_resources = PeerResources(options, shared, transports)
         permits = options.redirect_to
         self._guests = Guests(permits, shared, transports) if permits is not None else None
         self._pools: dict[str, Pool] = {}
@@ -82,7 +83,7 @@ class Cluster(Attempter):
         self._watching: dict[str, asyncio.Task[None]] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         self._passed_over: set[str] = set()
-        self._minding: asyncio.Task[None] | None = None
+        self._checking: asyncio.Task[None] | None = None
         self._problem = ""
         self._closed = False
         self.counts: Counter[tuple[EventKind, str]] = Counter()
@@ -92,24 +93,22 @@ class Cluster(Attempter):
             return ", ".join(endpoint.address for endpoint in self._source)
         return repr(self._source)
 
-    def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make a call at one of the nodes of its service; what `recover` makes of a failure is the outcome."""
-        return make_call(CHOSEN, call, recover, self)
+    attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # it takes any cluster
 
-    handler = attempt
-
-    def call_carefully(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that has a route or streams, or for which something must be waited for."""
+    def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
+        """Make a call that has no fast path: it has a route or streams, or has to wait."""
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         named = route.pinned if route is not None and route.redirects else None
         if named is not None and self._guests is not None and named not in pool.nodes:
             return self._guests.call(named, call, recover)
-        return pool.call_carefully(call, recover)
+        return pool.call_with_routing(call, recover)
 
-    def call_elsewhere(self, call: Call, recover: Recover | None, error: Abandoned) -> Awaitable[Any]:
-        """Make a call again that was taken from a node which has stalled."""
-        return self.call_carefully(moved(call, error, asyncio.get_running_loop().time()), recover)
+    def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
+        """Make a call again that was taken from a node which has stalled, or was never sent."""
+        if isinstance(error, Abandoned):
+            call = moved(call, error, asyncio.get_running_loop().time())
+        return self.call_with_routing(call, recover)
 
     @property
     def peers(self) -> tuple[Peer, ...]:
@@ -127,7 +126,7 @@ class Cluster(Attempter):
             self._open(service)
 
     async def ready(self, service: str, count: int) -> None:
-        """Wait until so many nodes of a service take calls."""
+        """Wait until `count` nodes of a service take calls."""
         self.watch(service)
         await self._pools[service].ready(count)
 
@@ -136,8 +135,8 @@ class Cluster(Attempter):
         self._closed = True
         self._silence.close()
         tasks = [*self._watching.values(), *self._leaving]
-        if self._minding is not None:
-            tasks.append(self._minding)
+        if self._checking is not None:
+            tasks.append(self._checking)
         self._watching.clear()
         for task in tasks:
             task.cancel()
@@ -155,29 +154,30 @@ class Cluster(Attempter):
     # --------------------------------------------------------------------------------------- what pools need
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """The peer at an endpoint, one use more; None where this client has no transport for it."""
+        """The peer at an endpoint, with its uses counted up; None where this client has no transport for it."""
         if not self._speaks(endpoint):
             if endpoint.address not in self._passed_over and len(self._passed_over) < 1000:
                 self._passed_over.add(endpoint.address)
-                known = ", ".join(f"{scheme}://" for scheme in sorted(self._setting.transports))
+                known = ", ".join(f"{scheme}://" for scheme in sorted(self._peer_resources.transports))
                 logger.warning("%s is passed over: this client has %s only", endpoint.address, known)
             return None
         peer = self._peers.get(endpoint.address)
         if peer is None:
-            peer = self._peers[endpoint.address] = Peer(endpoint, self._setting, self._peer_changed)
+            peer = self._peers[endpoint.address] = Peer(endpoint, self._peer_resources, self._peer_changed)
             peer.start()
             self._silence.start(peer.context)
         peer.uses += 1
         return peer
 
     def _speaks(self, endpoint: Endpoint) -> bool:
-        if endpoint.scheme != "udp":
-            return endpoint.scheme in self._setting.transports
-        # datagrams are neither encrypted nor signed: no registry leads a client there that was given only `tls`
-        return isinstance(self._source, Sequence) or "tcp" in self._setting.transports
+        transports = self._peer_resources.transports
+        if endpoint.scheme in transports or isinstance(self._source, Sequence):
+            return True
+        # datagrams are neither encrypted nor signed, so a registry cannot send a client there that has only `tls`
+        return has_transport(endpoint, transports) and "tcp" in transports
 
     def release(self, peer: Peer) -> None:
-        """One use less; the last one ends it, when its calls in progress have ended."""
+        """Count its uses down. After the last one it closes, once its calls in progress have ended."""
         peer.uses -= 1
         if peer.uses == 0 and not self._closed:
             self._peers.pop(peer.address, None)
@@ -186,8 +186,8 @@ class Cluster(Attempter):
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)
 
-    def tell(self, event: Event) -> None:
-        """Count it, and tell the listener; its own errors are logged, since nobody else could mend them."""
+    def tell(self, event: ClusterEvent) -> None:
+        """Count it, and tell the listener. An error of the listener is logged, as no caller could handle it."""
         key = (event.kind, event.endpoint)
         if key in self.counts or len(self.counts) < MAX_COUNTS:
             self.counts[key] += 1
@@ -213,9 +213,9 @@ class Cluster(Attempter):
             self._watching[service] = loop.create_task(
                 self._watch(self._source, pool), name=f"rpcfw watch {service}", context=contextvars.Context()
             )
-            if self._minding is None:
-                self._minding = loop.create_task(
-                    self._mind(self._source), name="rpcfw registry", context=contextvars.Context()
+            if self._checking is None:
+                self._checking = loop.create_task(
+                    self._check_registry(self._source), name="rpcfw registry", context=contextvars.Context()
                 )
         return pool
 
@@ -232,8 +232,8 @@ class Cluster(Attempter):
                 logger.exception("the watch of %s failed; it begins again", pool.service)
                 await asyncio.sleep(_WATCH_AGAIN_S)
 
-    async def _mind(self, registry: Registry) -> None:
-        """Ask the registry how it does now and then: while it is away its watches say nothing."""
+    async def _check_registry(self, registry: Registry) -> None:
+        """Ask the registry for its problem at intervals: while it cannot be reached, its watches say nothing."""
         while True:
             self._tell_of_registry(registry)
             await asyncio.sleep(_ASK_REGISTRY_S)
@@ -242,10 +242,10 @@ class Cluster(Attempter):
         if registry.problem != self._problem:
             self._problem = registry.problem
             now = asyncio.get_running_loop().time()
-            self.tell(Event(now, EventKind.REGISTRY, "", "", self._problem or "it can be reached"))
+            self.tell(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "it can be reached"))
 
     def _look(self, now: float, late_s: float) -> None:
-        """Look for peers that have stalled, or have not any more; and forgive them this process's own pause."""
+        """Find peers that have stalled or recovered. For `late_s` seconds this process itself did not run."""
         if late_s > LOOK_S:
             for node in self.nodes:
                 node.paused(now)
@@ -254,26 +254,26 @@ class Cluster(Attempter):
             peer.look(now, late_s)
             if peer.stalled != was_stalled:
                 why = "it answers again" if was_stalled else "it does not answer, so calls avoid it"
-                self._peer_changed(peer, Event(now, EventKind.STALLED, peer.address, "", why))
+                self._peer_changed(peer, ClusterEvent(now, EventKind.STALLED, peer.address, "", why))
             elif was_stalled:
-                self._peer_changed(
-                    peer, None
-                )  # calls may have got there that were on their way, or waited for a turn
+                # further calls may have reached it, which were being sent or waited for their turn
+                self._peer_changed(peer, None)
 
-    def _peer_changed(self, peer: Peer, event: Event | None) -> None:
-        """Something is different about a peer, worth telling or not."""
+    def _peer_changed(self, peer: Peer, event: ClusterEvent | None) -> None:
+        """The state of a peer has changed, with an event for the listener or without."""
         if event is not None:
             self.tell(event)
-        if self._peers.get(peer.address) is not peer:  # it leaves, and another may be at its endpoint by now
+        # it was released, and there may be a new peer at its endpoint
+        if self._peers.get(peer.address) is not peer:
             return
         kind = event.kind if event is not None else None
         anew = kind is EventKind.RESTARTED or (kind is EventKind.UP and peer.was_silent)
         for pool in list(self._pools.values()):
             if anew:
-                pool.begin_anew(peer)
+                pool.forget_statistics(peer)
             pool.changed(peer)
 
 
 def _order(known: Registration) -> tuple[str, ...]:
-    """Sets have none. Of several registrations of one address the last counts, and it is always the same one."""
+    """A fixed order: where an address is registered more than once, always the same registration wins."""
     return known.key, str(known.endpoint), known.version, known.instance

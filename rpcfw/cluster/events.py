@@ -24,25 +24,25 @@ class EventKind(enum.Enum):
     STALLED = "stalled"
     """A node does not answer, though it is connected: calls avoid it. Or it answers again."""
     DRAINING = "draining"
-    """A server says that it is going; it gets no new calls."""
+    """A server says that it is shutting down; it gets no new calls."""
     RESTARTED = "restarted"
     """Another run of the server is at the endpoint; what was known of the last one is forgotten."""
     HEALTH = "health"
-    """A server says which of its services do badly, or that all do well again."""
+    """A server says which of its services are unhealthy, or that all are healthy again."""
     EJECTED = "ejected"
-    """A node's calls go so badly that it gets none for a while."""
+    """Too many calls of a node fail or are slow, so it gets none for a while."""
     RETURNED = "returned"
     """An ejected node gets calls again."""
     BREAKER = "breaker"
     """A circuit breaker opened, half-opened or closed."""
     PANIC = "panic"
-    """So many nodes are ejected that ejection is not believed, or no longer so."""
+    """Too many nodes are ejected, so that ejected ones get calls too; or this is over."""
     REGISTRY = "registry"
     """The registry cannot be reached, or can again."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Event:
+class ClusterEvent:
     """One thing that happened.
 
     Attributes:
@@ -64,12 +64,14 @@ class Event:
         return f"{about} {self.kind.value}: {self.reason}" if self.reason else f"{about} {self.kind.value}"
 
 
-Listener = Callable[[Event], None]
+Event = ClusterEvent  # the older name
+
+EventListener = Callable[[ClusterEvent], None]
 """Is told of each event, on the loop; must not block, and must not raise."""
 
 _QUIET = (EventKind.ADDED, EventKind.UP, EventKind.RESTARTED, EventKind.RETURNED)
 
 
-def log_event(event: Event) -> None:
-    """The listener that there is unless another is given: a line in the log ``rpcfw.cluster``."""
+def log_event(event: ClusterEvent) -> None:
+    """The default listener: a line in the log ``rpcfw.cluster``."""
     logger.log(logging.DEBUG if event.kind in _QUIET else logging.INFO, "%s", event)

@@ -1,4 +1,4 @@
-"""Guests: nodes that no registry lists and no caller named, but a server that sent a call on, as far as that is let.
+"""Nodes that only a server has named, when it sent a call on to them. `redirect_to` decides which of them are used.
 
 A guest takes the calls that are sent on to it and no others. It has no heartbeats and no breaker.
 """
@@ -11,17 +11,18 @@ from typing import Any
 
 from rpcfw.call import Call, Recover
 from rpcfw.cluster.choice import unavailable
-from rpcfw.connection.channel import Channel, Shared
+from rpcfw.connection.channel import Channel
+from rpcfw.connection.connector import Shared
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import RpcError
 from rpcfw.transport import Transport
 
 MAX_GUESTS = 100
-"""So many a client connects to; calls are not sent on to further ones."""
+"""The number that a client connects to; calls are not sent on to further ones."""
 
 
 class Guests:
-    """Connects to what servers name.
+    """The connections to guests.
 
     Args:
         permits: whether calls may be sent on to an endpoint.
@@ -46,11 +47,8 @@ class Guests:
             error.endpoint = error.endpoint or address
             if recover is None:
                 raise
-            failure = error
-        try:
-            return await recover(call, began, failure)
-        finally:
-            del failure  # whose traceback has this frame: a reference cycle
+            again = recover(call, began, error)
+        return await again
 
     async def close(self) -> None:
         """Close the connections."""

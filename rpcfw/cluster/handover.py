@@ -1,7 +1,8 @@
-"""Calls that are taken from a node that has stalled, for another to answer: those that may run twice, within a budget.
+"""Takes calls back from a node that has stalled, so that another node answers them.
 
-A call that may not run twice stays, and waits for its answer or for the end of its connection. So do all calls where
-nodes stall again and again, which is what an overload looks like: more calls would make it worse.
+Only calls that may run twice are taken back, and only within a budget. The others wait for their answer, or for the end
+of their connection. So do all calls where nodes stall repeatedly: that is what an overload looks like, and more calls
+would make it worse.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from rpcfw.call import Call, Route
+from rpcfw.call import Call
+from rpcfw.call_route import CallRoute
 from rpcfw.cluster.node import Node
 from rpcfw.connection.attempts import Abandoned
 from rpcfw.connection.channel import Channel
@@ -18,7 +20,7 @@ from rpcfw.limiter import RetryBudget
 
 
 class Handover:
-    """Takes calls of one service from nodes that have stalled, each call once: the next node may just be slow."""
+    """Takes calls of one service back from stalled nodes. Each call once, as the next node may only be slow."""
 
     __slots__ = ("_answered", "_budget", "_service")
 
@@ -28,9 +30,9 @@ class Handover:
         self._answered = 0  # calls that the budget knows of
 
     def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Have the attempts at these nodes fail with `Abandoned`, and with `Unsent` those that wait for their turn.
+        """Fail the attempts at these nodes with `Abandoned`; with `Unsent` where they were waiting for their turn.
 
-        `nodes` are all that there are.
+        `nodes` are all nodes of the service.
         """
         answered = sum(node.statistics.successes for node in nodes)
         self._budget.deposit(now, max(0, answered - self._answered))
@@ -50,10 +52,10 @@ class Handover:
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:
-    """The call as the next node gets it."""
+    """The same call for the next node, with a note in its route."""
     route = call.route
     if route is None:
-        route = Route()
+        route = CallRoute()
         call = msgspec.structs.replace(call, route=route)
     route.moved = True
     if error.endpoint not in route.tried:
@@ -69,5 +71,5 @@ def _may_move(call: Call) -> bool:
 
 
 def _is_bound(call: Call) -> bool:
-    """Whether no other node will do."""
+    """Whether the call must stay at this node."""
     return call.route is not None and (call.route.every or call.route.pinned is not None)

@@ -1,6 +1,6 @@
-"""One service at one endpoint, as balancers see it: what was registered, how its calls go, and where they are sent.
+"""One service at one endpoint, as balancers see it: what was registered, and statistics of its calls.
 
-Statistics and breakers belong to the node, below the balancer, so that no callback travels back up. After Finagle's
+Statistics and breakers belong to the node, below the balancer, which needs no callbacks for them. After Finagle's
 failure accrual and Envoy's outlier detection.
 """
 
@@ -12,24 +12,32 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcfw.balancer.statistics import Statistics
-from rpcfw.breaker import Breaker, State
-from rpcfw.call import Call, Recover
+from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, State
+from rpcfw.breaker.circuit import DEFAULT_RECOVERY, Circuit
+from rpcfw.call import Call
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.cluster.peer import Peer
-from rpcfw.cluster.streamed import Passed, StreamedCall, StreamedItems
-from rpcfw.connection.attempts import Abandoned, Unsent
+from rpcfw.cluster.streamed import Passed, StreamedCall
+from rpcfw.connection.attempts import Abandoned
+from rpcfw.connection.pending_calls import clock_of
 from rpcfw.detector import Outlier
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.interface import CallKind, MethodSpec
-from rpcfw.items import through
+from rpcfw.items import WatchedItems, through
 from rpcfw.registry import Registration
 
 _UNARY = CallKind.UNARY
 _MAX_METHOD_BREAKERS = 4096
-"""A client calls declared methods, so this is a bound for the unforeseen only."""
+"""Far more than a client has methods to call: a safeguard."""
 _FORGIVING_S = 30.0
 """For this time after a pause of this process, latencies are checked for calls that began before it."""
+_CIRCUITS = (ConsecutiveFailures, FailureRatio)
+"""Breakers that do nothing in `enter` while they are closed. A subclass may."""
+_NO_BREAKER = Circuit(DEFAULT_RECOVERY, None)
+_NO_BREAKER.needs_successes = False
+_TO_BE_ASKED = Circuit(DEFAULT_RECOVERY, None)
+_TO_BE_ASKED.closed = False
 
 
 class Node:
@@ -37,42 +45,24 @@ class Node:
 
     Attributes:
         registration: what the registry says of it.
-        peer: the endpoint it stands on.
+        peer: its endpoint.
         address: what identifies it.
         channel: where its calls go.
         statistics: of its calls.
         breaker: of the node, if there is one,
         method_breakers: and those of its methods.
+        circuit: stands for all of these: a plain call may begin without `begins` as long as it is closed.
+        is_untimed: the latency of the next call that ends may not count, see `counted_from`.
+        now: the loop's time.
         weight: as registered.
-        ejected: it gets no calls for a while, as they go badly; see `set_ejected`.
+        ejected: it gets no calls for a while, as too many fail or are slow; see `set_ejected`.
         unlisted_at: when the registry ceased to list it; None while it is listed.
     """
 
-    __slots__ = (
-        "_has_method_breakers",
-        "_is_untimed",
-        "_judge_error",
-        "_loop",
-        "_losses",
-        "_on_breaker",
-        "_on_failure",
-        "_options",
-        "_outlier",
-        "_timed_from",
-        "_told",
-        "_told_s",
-        "address",
-        "breaker",
-        "channel",
-        "ejected",
-        "method_breakers",
-        "now",
-        "peer",
-        "registration",
-        "statistics",
-        "unlisted_at",
-        "weight",
-    )  # fmt: skip
+    __slots__ = ("_has_method_breakers", "_judge_error", "_losses", "_on_breaker", "_on_failure", "_options",
+                 "_outlier", "_timed_from", "_told", "_told_s", "address", "breaker", "channel", "circuit",
+                 "ejected", "is_untimed", "method_breakers", "now", "peer", "registration", "statistics",
+                 "unlisted_at", "weight")  # fmt: skip
 
     weight: float
 
@@ -95,8 +85,7 @@ class Node:
         self._outlier = outlier
         self._on_failure = on_failure
         self._on_breaker = on_breaker
-        self._loop = asyncio.get_running_loop()
-        self.now = self._loop.time
+        self.now = clock_of(asyncio.get_running_loop())
         self._has_method_breakers = options.method_breaker is not None
         self.channel = peer.channel
         self._judge_error = options.is_failure
@@ -126,7 +115,7 @@ class Node:
 
     @property
     def available(self) -> bool:
-        """Whether it can be reached and does well, as far as it says itself."""
+        """Whether it can be reached, and does not say that it is unhealthy."""
         return self.peer.up and self.registration.service not in self.peer.unhealthy
 
     @property
@@ -145,11 +134,16 @@ class Node:
         self.weight = float(registration.endpoint.weight)
 
     def reset(self) -> None:
-        """Know nothing of how calls went: another run of the server is there."""
+        """Forget how calls went: the server was restarted."""
         self.statistics.forget()
-        self._is_untimed, self._timed_from = True, math.inf
+        self.is_untimed, self._timed_from = True, math.inf
         make = self._options.breaker
         self.breaker = make() if make is not None else None
+        self.circuit = _NO_BREAKER if self.breaker is None else _TO_BE_ASKED
+        if self._has_method_breakers:
+            self.circuit = _TO_BE_ASKED
+        elif isinstance(self.breaker, Circuit) and type(self.breaker) in _CIRCUITS:
+            self.circuit = self.breaker
         if self.breaker is not None:
             self._listen(self.breaker, "")
         self.method_breakers.clear()
@@ -167,16 +161,16 @@ class Node:
                 outlier.succeeded(self.address, now, took_s, calls)
 
     def set_ejected(self, now: float, ejected: bool) -> None:
-        """Give it no calls from now on; or give it calls again, as if nothing were known of it."""
+        """Eject it, or take it back with empty statistics."""
         self.tell_outlier(now)
         self.ejected = ejected
         if not ejected:
             self.statistics.forget()
 
     def paused(self, now: float) -> None:
-        """This process has not run until now: how long calls took that began before says nothing of this node."""
+        """This process did not run until now, so the latency of calls that began before is not counted."""
         if self._timed_from != math.inf:
-            self._is_untimed, self._timed_from = True, now
+            self.is_untimed, self._timed_from = True, now
 
     def permits(self, call: Call, now: float) -> bool:
         """Whether no breaker would refuse this call."""
@@ -193,10 +187,10 @@ class Node:
             return True
         return any(breaker.state(now) is not State.CLOSED for breaker in self.method_breakers.values())
 
-    async def handler(self, call: Call, recover: Recover | None = None) -> Any:
-        """Make a call here, and remember how it went; what `recover` makes of a failure is the outcome.
+    async def handler(self, call: Call) -> Any:
+        """Make a call here, and remember how it went.
 
-        A plain call for which a connection is there does without this: the connection tells the node of it.
+        A call on the fast path does without this: its connection tells the node of it.
         """
         begun, passed = self.now(), None
         try:
@@ -207,21 +201,14 @@ class Node:
         except BaseException as error:
             if passed is not None:
                 self.failed(begun, error, passed)
-            if recover is None or not isinstance(error, RpcError) or isinstance(error, Abandoned | Unsent):
-                raise  # of the last two the pool makes another attempt
-            failure = error
-        else:
-            if call.method.kind.streams_out:
-                stream = StreamedCall(self, passed, begun)
-                return through(result, lambda items: StreamedItems(items, stream, self._judge))
-            self.succeeded(begun, self.now(), passed)
-            return result
-        try:
-            return await recover(call, begun, failure)
-        finally:
-            del failure  # whose traceback has this frame: a circle
+            raise
+        if call.method.kind.streams_out:
+            stream = StreamedCall(self, passed, begun, self._judge)  # pyright: ignore[reportArgumentType]  # `now` is no method
+            return through(result, lambda items: WatchedItems(items, stream.ended, stream.began))
+        self.succeeded(begun, self.now(), passed)
+        return result
 
-    # how its calls go: what each call needs is written out, as every call to a node passes here
+    # the outcome of calls: written out for speed, as every call to a node passes here
 
     def begins(self, call: Call, now: float) -> Passed:
         """A call is about to be made. Returns the breakers it has passed. Raises RpcError when one refuses it."""
@@ -240,7 +227,7 @@ class Node:
     def succeeded(self, begun: float, now: float, passed: Passed) -> None:
         """A call has a result."""
         statistics = self.statistics
-        if self._is_untimed:
+        if self.is_untimed:
             begun = self.counted_from(begun, now)
         statistics.in_flight -= 1
         statistics.succeeded(now, now - begun)
@@ -249,12 +236,12 @@ class Node:
                 breaker.leave(now, ticket, False)
 
     def counted_from(self, begun: float, now: float) -> float:
-        """When a call began that has ended now, as far as its latency counts."""
+        """The begin of a call that has ended now, moved where its latency should not count."""
         if begun >= self._timed_from:
-            self._is_untimed = now - self._timed_from < _FORGIVING_S
+            self.is_untimed = now - self._timed_from < _FORGIVING_S
             return begun
         if self._timed_from == math.inf:  # the first call compares interfaces and fills caches
-            self._is_untimed, self._timed_from = False, -math.inf
+            self.is_untimed, self._timed_from = False, -math.inf
         return now - self.statistics.peak_s  # which changes nothing
 
     def failed(self, begun: float, error: BaseException, passed: Passed) -> None:
@@ -278,7 +265,7 @@ class Node:
         return (*passed, (breaker, ticket))
 
     def _unlisted(self) -> RpcError:
-        """A call that was made while this node was there, and is awaited only now."""
+        """The error of a call that was made while this node was there, and is awaited only now."""
         message = f"{self.address} is used no more: the registry lists it no longer"
         error = RpcError(Code.UNAVAILABLE, message, executed=False)
         error.endpoint = self.address
@@ -305,7 +292,7 @@ class Node:
         breaker.on_change(changed)
 
     def _judge(self, error: BaseException) -> bool | None:
-        """Whether an error speaks against this node; None where it says nothing. Marks it with the node."""
+        """Whether an error counts as a failure of this node; None to ignore it. Adds the node to the error."""
         if isinstance(error, Abandoned):
             return None  # that it has stalled is known
         if isinstance(error, RpcError):
@@ -314,7 +301,7 @@ class Node:
             if error.code is Code.UNAVAILABLE and self.peer.instance:
                 error.details.setdefault("instance", self.peer.instance)
             if isinstance(error, Redirect):
-                return None  # it is well, and has done nothing
+                return None  # it is healthy, and has done nothing
             if error.executed is False and error.origin is not Origin.REMOTE:
                 return None  # it has not reached the server; that it cannot be reached the peer knows
             if error.code is Code.UNAVAILABLE and error.origin is Origin.CONNECTION and not self.peer.up:
@@ -325,7 +312,7 @@ class Node:
         return self._judge_error(error)
 
     def _left(self, breakers: Passed, begun: float, failed: bool | None) -> None:
-        """A call has ended with an error, which speaks against this node, for it, or says nothing."""
+        """A call has ended with an error. `failed` is what `_judge` says of it."""
         now, statistics = self.now(), self.statistics
         statistics.in_flight -= 1
         for breaker, ticket in breakers:
@@ -336,7 +323,7 @@ class Node:
             statistics.succeeded(now, now - begun)
 
     def count_failure(self, now: float, latency_s: float) -> None:
-        """A call went in a way that speaks against this node."""
+        """Count a call as a failure of this node."""
         self.statistics.failed(now, latency_s)
         self._on_failure(self, now)
 

@@ -1,7 +1,7 @@
-"""One endpoint as a fleet sees it: its connections kept up, its heartbeats watched, what it says of itself.
+"""One endpoint of a cluster: keeps it connected, and watches its heartbeats.
 
-A peer connects by itself and again after each loss, so that what can be reached is known before a call asks. The
-services that are called there share it. How its calls go, and which of them it gets, is decided in `node` and `pool`.
+A peer connects by itself, and again after each loss, so a cluster knows what can be reached before there is a call. All
+services at the endpoint share the peer. Which calls it gets is decided in `pool`, how they went is kept in `node`.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.cluster.silence import LOOK_S, Silence
-from rpcfw.connection.channel import Channel, Shared
+from rpcfw.connection.channel import Channel
 from rpcfw.connection.client import ClientConnection
-from rpcfw.connection.datagram import DatagramChannel
+from rpcfw.connection.connector import Shared
+from rpcfw.connection.datagram import DatagramChannel, channel_to
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import RpcError
 from rpcfw.transport import Transport
@@ -30,11 +31,11 @@ logger = logging.getLogger("rpcfw.cluster")
 _NUMBERS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
 _MAX_NAMES = 64
-"""So many services that do badly are taken from a heartbeat."""
+"""The number of unhealthy services that are taken from a heartbeat."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Setting:
+class PeerResources:
     """What the peers of one client share."""
 
     options: ClusterOptions
@@ -47,36 +48,29 @@ class Peer:
 
     Attributes:
         channel: its connections.
-        up: it is connected, answers its heartbeats, and does not say that it is going.
-        draining: it says that it is going.
+        up: it is connected, answers its heartbeats, and does not say that it is shutting down.
+        draining: it says that it is shutting down.
         reason: why it is not up, a sentence.
         reported: the numbers of its last heartbeat.
         instance: names the run of the server behind the endpoint; empty while it is not known.
-        unhealthy: services that it offers, and says do badly.
-        uses: how many nodes stand on it.
+        unhealthy: those of its services that it says are unhealthy.
+        uses: how many nodes use it.
         one_way: it carries datagrams, and so only calls that want no reply.
         attempted: whether it can be reached has been tried.
-        losses: how often it was up and is not any more.
-        was_silent: it was given up for its silence, and is not back yet; calls failed there as at a server that is
-            broken, but only for want of an answer.
+        losses: how often it went down.
+        was_silent: it was given up for its silence, and is not back yet. So its failed calls say little about it.
         context: its own, without that of the call that happened to be first.
     """
 
     def __init__(
-        self, endpoint: Endpoint, setting: Setting, tell: Callable[[Peer, Event | None], None]
+        self, endpoint: Endpoint, resources: PeerResources, tell: Callable[[Peer, ClusterEvent | None], None]
     ) -> None:
         self.endpoint = endpoint
         self.address = endpoint.address
-        self._options = setting.options
+        self._options = resources.options
         self._tell = tell
-        self.channel: Channel | DatagramChannel
-        if endpoint.scheme == "udp":
-            self.channel = DatagramChannel(endpoint)
-        else:
-            self.channel = Channel(
-                endpoint, setting.transports[endpoint.scheme], setting.shared, self._channel_changed
-            )
-        self.one_way = self.up = self.attempted = endpoint.scheme == "udp"
+        self.channel = channel_to(endpoint, resources.transports, resources.shared, self._channel_changed)
+        self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
         self.draining = False
         self.reason = "it carries one-way calls only" if self.one_way else "not connected yet"
         self.reported: Mapping[str, float] = {}
@@ -87,12 +81,12 @@ class Peer:
         self.was_silent = False
         self.context = contextvars.Context()
         self._silence = Silence()
-        self._rng = setting.shared.rng
-        self._first_backoff_s = setting.shared.options.first_backoff_s
+        self._rng = resources.shared.rng
+        self._first_backoff_s = resources.shared.options.first_backoff_s
         self._started_at = -math.inf
         self._woke_at = -math.inf  # when this process went on after a pause
-        self._parted = ""  # why its connection was given up, while the next one has yet to come
-        self._stirred: asyncio.Future[float] | None = None
+        self._left_because = ""  # why its connection was given up, while the next one has yet to come
+        self._wakeup: asyncio.Future[float] | None = None
         self._keeping: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -101,7 +95,7 @@ class Peer:
             loop = asyncio.get_running_loop()
             # in a context of its own: it outlives the call that happened to be first
             self._keeping = loop.create_task(
-                self._keep(self.channel), name=f"rpcfw peer {self.address}", context=self.context
+                self._keep_connected(self.channel), name=f"rpcfw peer {self.address}", context=self.context
             )
 
     def warmth(self, now: float) -> float:
@@ -117,7 +111,7 @@ class Peer:
         return self.up and self._silence.stalled
 
     def look(self, now: float, late_s: float) -> None:
-        """Judge its silence, of which `late_s` seconds were this process's own pause."""
+        """Check how long it has been silent. For `late_s` seconds of that, this process itself did not run."""
         if late_s > LOOK_S:
             self._woke_at = now
         if isinstance(self.channel, Channel) and (connections := self.channel.connections):
@@ -129,8 +123,8 @@ class Peer:
                     self._ping(connections, now)
 
     def unlist(self) -> None:
-        """It will not be connected to again; one whose connection was given up is down for good."""
-        if self._parted:
+        """The registry lists it no longer, so it will not be connected again."""
+        if self._left_because:
             self._went_down("the registry lists it no longer")
 
     async def leave(self) -> None:
@@ -154,8 +148,8 @@ class Peer:
             keeping.cancel()
             await asyncio.wait([keeping])
 
-    async def _keep(self, channel: Channel) -> None:
-        """Connect, beat, and again; ever more slowly where connections end as soon as they have come."""
+    async def _keep_connected(self, channel: Channel) -> None:
+        """Connect and exchange heartbeats, again and again. Wait longer each time where connections end at once."""
         loop, longest_s, short = asyncio.get_running_loop(), self._options.max_backoff_s, 0
         while True:
             try:
@@ -164,7 +158,7 @@ class Peer:
                 self.attempted = True
                 if connection.usable:
                     self._came_up()
-                await self._beat(channel, connection)
+                await self._exchange_heartbeats(channel, connection)
             except RpcError as error:
                 self._went_down(error.message)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), longest_s * 1.2)
@@ -179,21 +173,21 @@ class Peer:
                 short = short + 1 if loop.time() - came_at < self._options.attempt_s else 0
                 if not short or channel.connections:
                     continue
-                if self._parted and short > 1:
+                if self._left_because and short > 1:
                     self._went_down("and so it did again")
                 wait_s = min(longest_s, self._first_backoff_s * 1.6 ** min(short - 1, 64))
                 wait_s *= self._rng.uniform(0.8, 1.2)
             await asyncio.sleep(wait_s)
 
-    async def _beat(self, channel: Channel, connection: ClientConnection) -> None:
+    async def _exchange_heartbeats(self, channel: Channel, connection: ClientConnection) -> None:
         """Exchange heartbeats until the connection takes no more calls. Whatever the server sends is a sign of life."""
         loop, session, detector = asyncio.get_running_loop(), connection.session, self._options.new_detector()
         silence, is_slow = self._silence, False
-        longest_s = self._options.heartbeat_s * self._options.misses
+        longest_s = self._options.heartbeat_s * self._options.max_missed_heartbeats
         detector.heartbeat(max(session.heard_at, self._woke_at))
 
         def heard() -> None:
-            if connection.usable:  # else it is the last word of a run of the server that goes
+            if connection.usable:  # else it is the last heartbeat of a server that is shutting down
                 self._heard(session.peer_load)
 
         session.on_pong = heard
@@ -203,12 +197,12 @@ class Peer:
                 now = loop.time()
                 self._ping(channel.connections, now)
                 every_s = self._every_s()
-                if not is_slow and every_s >= longest_s:  # it bears too few for what they are to tell
+                if not is_slow and every_s >= longest_s:  # the server permits too few pings for this detector
                     is_slow, detector = True, self._options.new_detector(every_s)
                 following = now + every_s * share
                 share = 1.0
                 while connection.usable and now < following:
-                    # no judgement before a wait, however short: a pause of this process is known after one
+                    # no decision before a wait, however short: a pause of this process is known after one
                     at = max(min(following, detector.deadline()), now + _SHORTEST_WAIT_S)
                     now = await self._until(at, connection)
                     heard_at = silence.heard(session.heard_at)
@@ -225,7 +219,7 @@ class Peer:
         self._silence.pinged(now, self.reported.get("ping_s", 0.0) * SLOWER)
 
     def _every_s(self) -> float:
-        """How often to beat: as told, but no more often than the server bears."""
+        """The interval between heartbeats: as configured, but no shorter than the server permits."""
         return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
 
     async def _until(self, at: float, connection: ClientConnection) -> float:
@@ -235,19 +229,19 @@ class Peer:
         """
         loop = asyncio.get_running_loop()
         while connection.usable and loop.time() < at:
-            self._stirred = stirred = loop.create_future()
-            timer = loop.call_at(at, _wake, stirred, at)
+            self._wakeup = wakeup = loop.create_future()
+            timer = loop.call_at(at, _wake, wakeup, at)
             try:
-                came = await stirred
+                came = await wakeup
             finally:
-                self._stirred = None
+                self._wakeup = None
                 timer.cancel()
             if came == at:
                 return max(loop.time(), at)
         return loop.time()
 
     def _heard(self, load: Mapping[str, Any]) -> None:
-        """Take what a heartbeat says, as far as it is of the form it should have."""
+        """Take the contents of a heartbeat. What is not of the expected type is ignored."""
         now = asyncio.get_running_loop().time()
         numbers = {name: load[name] for name in _NUMBERS if isinstance(load.get(name), int | float)}
         self.reported = numbers
@@ -262,20 +256,20 @@ class Peer:
         self.unhealthy = frozenset(told)
         was_draining, self.draining = self.draining, draining
         if before and before != self.instance:
-            self._say(EventKind.RESTARTED, f"run {self.instance} of the server, after {before}")
+            self._tell_event(EventKind.RESTARTED, f"run {self.instance} of the server, after {before}")
         if draining and not was_draining:
-            self.up, self.reason = False, "it is going"
-            self._say(EventKind.DRAINING, "its heartbeat says that it is going")
+            self.up, self.reason = False, "it is shutting down"
+            self._tell_event(EventKind.DRAINING, "its heartbeat says that it is shutting down")
         elif changed:
-            badly = ", ".join(sorted(told))
-            self._say(EventKind.HEALTH, f"does badly: {badly}" if badly else "all services do well")
+            names = ", ".join(sorted(told))
+            self._tell_event(EventKind.HEALTH, f"unhealthy: {names}" if names else "all services are healthy")
         self._came_up()
 
     def _channel_changed(self) -> None:
         """A connection has come, or takes no more calls."""
-        stirred = self._stirred
-        if stirred is not None:
-            _wake(stirred, -math.inf)
+        wakeup = self._wakeup
+        if wakeup is not None:
+            _wake(wakeup, -math.inf)
         channel = self.channel
         assert isinstance(channel, Channel)
         if channel.connections:
@@ -286,34 +280,34 @@ class Peer:
         elif self.up:
             # idle, old, or its server shuts down: whether that is there is known when it has been connected to again
             self.up, self.reason = False, channel.last_end
-            self._parted = channel.last_end or "the connection was given up"
+            self._left_because = channel.last_end or "the connection was given up"
             self._tell(self, None)
         else:
             self.draining = False  # the one that said so is gone
 
     def _came_up(self) -> None:
         if not self.up and not self.draining:
-            parted, self._parted = self._parted, ""
+            left_because, self._left_because = self._left_because, ""
             self.up, self.reason = True, ""
-            if parted:
+            if left_because:
                 self._tell(self, None)
             else:
-                self._say(EventKind.UP, "connected")
+                self._tell_event(EventKind.UP, "connected")
             self.was_silent = False
 
     def _went_down(self, reason: str) -> None:
-        parted, self._parted = self._parted, ""
-        reason = f"{parted}; {reason}" if parted else reason
-        was, self.up, self.draining, self.reason = self.up or bool(parted), False, False, reason
+        left_because, self._left_because = self._left_because, ""
+        reason = f"{left_because}; {reason}" if left_because else reason
+        was, self.up, self.draining, self.reason = self.up or bool(left_because), False, False, reason
         self._silence = Silence()
         tried, self.attempted = self.attempted, True
         self.losses += was
         if was or not tried:
-            self._say(EventKind.DOWN, reason)
+            self._tell_event(EventKind.DOWN, reason)
 
-    def _say(self, kind: EventKind, reason: str) -> None:
+    def _tell_event(self, kind: EventKind, reason: str) -> None:
         now = asyncio.get_running_loop().time()
-        self._tell(self, Event(now, kind, self.address, "", reason))
+        self._tell(self, ClusterEvent(now, kind, self.address, "", reason))
 
 
 def _wake(future: asyncio.Future[float], at: float) -> None:

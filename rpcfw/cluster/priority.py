@@ -1,4 +1,4 @@
-"""Which of the nodes take calls by their priority: those with the lowest number, as long as one of them can be reached.
+"""Priorities of nodes: calls go to those with the lowest number, as long as one of them can be reached.
 
 Source: RFC 2782, "The format of the SRV RR".
 """

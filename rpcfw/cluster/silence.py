@@ -1,8 +1,8 @@
-"""How long a peer has been silent: whether it has stalled, and what of its silence was this process's own pause.
+"""Finds peers that have stalled, by their silence, and tells that from a pause of this process.
 
-Missed heartbeats tell after seconds that a peer is gone. Until then a process that hangs would be given calls. So a
-peer that holds calls and says nothing is pinged at once; one that leaves a ping unanswered has stalled, and calls go to
-others until it says something. What follows for its calls is decided in `pool`.
+Missed heartbeats show only after seconds that a peer is gone, and until then a process that hangs would get calls. So a
+peer with calls in progress is pinged as soon as it is silent. One that leaves the ping unanswered has stalled: calls
+go to other nodes until it says something. What becomes of its calls is decided in `known_nodes`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable
 LOOK_S = 0.2
 """Seconds between two looks at all peers."""
 ASK_AFTER_S = 0.2
-"""A peer that holds calls is pinged after this much silence."""
+"""A peer with calls in progress is pinged after this much silence."""
 PATIENCE_S = 0.4
 """A ping may stay unanswered for this time, unless the peer has been slower lately."""
 _MAX_PATIENCE_S = 2.0
@@ -38,19 +38,19 @@ class Silence:
         self.stalled = False
         self._asked_at = math.inf  # when the first ping was sent that is unanswered
         self._pinged_at = -math.inf  # when any was sent last
-        self._is_early = False  # it came sooner than the peer wants pings
+        self._is_early = False  # it came sooner than the peer permits
         self._slowest_s = 0.0  # of its answers lately
         self._heard_at = -math.inf
         self._excused = 0.0  # of the silence since then, what this process did not run
 
     def pinged(self, now: float, least_s: float) -> None:
-        """A ping is sent, to a peer that bears one in `least_s` seconds."""
+        """A ping is sent, to a peer that permits one in `least_s` seconds."""
         self._is_early = now - self._pinged_at < least_s
         self._pinged_at = now
         self._asked_at = min(self._asked_at, now)
 
     def may_ping(self, now: float, least_s: float) -> bool:
-        """Whether one more ping is no nuisance: one may come early, two in a row may not."""
+        """Whether another ping is allowed: one may come early, but not two in a row."""
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
@@ -60,13 +60,13 @@ class Silence:
         return at + self._excused
 
     def look(self, now: float, heard_at: float, late_s: float, *, owes: bool) -> bool:
-        """Judge its silence. Returns whether to ping it.
+        """Update `stalled`. Returns whether to ping the peer.
 
         Args:
             now: the present time.
             heard_at: when it said something last.
             late_s: for how long this process has not run just now; no answer could be read in that time.
-            owes: whether it holds calls.
+            owes: whether it has calls in progress.
         """
         self.heard(heard_at)
         if late_s and heard_at <= now - late_s:
@@ -95,12 +95,12 @@ class SilenceWatch:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, context: contextvars.Context) -> None:
-        """Look from now on, unless it does; in this context."""
+        """Begin, in this context, unless it has begun."""
         if self._timer is None:
             self._wait(asyncio.get_running_loop(), context)
 
     def close(self) -> None:
-        """Look no more."""
+        """End it."""
         if self._timer is not None:
             self._timer.cancel()
 

@@ -1,4 +1,4 @@
-"""Typed values to bytes and back: one plan per declared type, built once."""
+"""Encoding typed values to bytes and decoding them, with one plan for each declared type."""
 
 from rpcfw.codec.containers import GUARDED_BYTES
 from rpcfw.codec.encoders import Buffer, Encoded, encode_value

@@ -1,4 +1,4 @@
-"""What is declared at some place of a message, for errors that name a class, or the choices of an enum or Literal."""
+"""Finding the type that is declared at a path in a message, for errors about enums, Literals and classes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _MOST_SHOWN = 12
 
 
 def choices_at(declared: Any, path: Sequence[str | int]) -> str:
-    """The values that may stand at a place, as in "; it must be 'red' or 'blue'"; empty where they are not few."""
+    """The values that are allowed at a path, as in "; it must be 'red' or 'blue'"; empty if any value of a type is."""
     values = [value for part in _types_at(bare(declared), path) for value in _choices(part)]
     if not values:
         return ""
@@ -23,7 +23,7 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
 
 def class_at(declared: Any, path: Sequence[str | int]) -> str:
-    """The name of the class whose objects may stand at a place; empty where there is none, or more than one."""
+    """The name of the class that is declared at a path; empty if there is none, or more than one."""
     names = {part.__name__ for part in _types_at(bare(declared), path) if _is_class_of_user(part)}
     return names.pop() if len(names) == 1 else ""
 

@@ -1,8 +1,8 @@
-"""A guard against messages that are small on the wire and huge in memory.
+"""A guard against messages that are small on the wire but huge in memory.
 
-Four megabytes of empty lists are 300 MB of Python objects, and pydantic keeps an error of a kilobyte for each of a
-million values that do not fit. Only types that can hold many are guarded, only messages beyond `GUARDED_BYTES`, and
-only when a count at C speed says that there may be too many is the message walked.
+Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of a kilobyte for each invalid
+value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`. A fast count
+of suspicious bytes comes first; the message is parsed only if that count is too high.
 """
 
 from __future__ import annotations
@@ -11,28 +11,29 @@ import functools
 import re
 from typing import Any, Literal, get_args, get_origin
 
-from rpcfw.codec.structure import ARRAYS, MAPS, bare, fields_of, is_union, parts_of, remembered, sort_of
+from rpcfw.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, sort_of
+from rpcfw.hints import MAPS
 
 GUARDED_BYTES = 64 * 1024
-"""Messages up to this size are decoded without a look: they cannot hold more than 65,536 containers."""
+"""Smaller messages are not checked, as they cannot hold more than 65,536 containers."""
 
 MAX_CONTAINERS = 250_000
-"""How many lists, maps and objects one message may hold."""
+"""The most lists, maps and objects in one message."""
 
 MAX_MODEL_VALUES = 100_000
-"""How many values one message may hold where pydantic validates it."""
+"""The most values in one message that pydantic validates."""
 
 _CONTAINER_BYTES = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
 _FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
 
 
 class ContainersError(ValueError):
-    """A message holds more lists and maps than one message may."""
+    """A message holds more lists and maps than allowed."""
 
 
 @remembered
 def holds_many(declared: Any) -> bool:
-    """Whether values of a type can hold arbitrarily many containers: a collection of anything but flat values."""
+    """Whether a type allows any number of containers, as a collection of anything but scalars does."""
     within: list[Any] = []
 
     def walk(part: Any) -> bool:
@@ -47,7 +48,7 @@ def holds_many(declared: Any) -> bool:
             return any(walk(field.type) for field in fields_of(part))
         if is_union(part) or (target is tuple and arguments and Ellipsis not in arguments):
             return any(map(walk, arguments))
-        if target is tuple or target in ARRAYS or target in MAPS:
+        if target is tuple or target in LISTS or target in MAPS:
             return not arguments or any(
                 bare(argument) not in _FLAT for argument in arguments if argument is not Ellipsis
             )
@@ -58,7 +59,7 @@ def holds_many(declared: Any) -> bool:
 
 @remembered
 def holds_models(declared: Any) -> bool:
-    """Whether values of a type may hold pydantic models."""
+    """Whether a type contains pydantic models."""
     return any(
         sort_of(get_origin(part) or part) == "model"
         for part in parts_of(declared, inside=("dataclass", "struct", "typed dict", "named tuple"))
@@ -66,7 +67,7 @@ def holds_models(declared: Any) -> bool:
 
 
 def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VALUES) -> None:
-    """Refuse a msgpack message with more than `limit` values of any kind. Raises ContainersError with both figures."""
+    """Refuse a msgpack message with more than `limit` values. Raises ContainersError with size and limit."""
     if len(data) > limit and _more_than(bytes(data), len(data), limit):
         raise ContainersError(
             f"the message of {len(data):,} bytes holds more than {limit:,} values, too many for pydantic models; "
@@ -75,7 +76,7 @@ def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VA
 
 
 def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONTAINERS) -> None:
-    """Refuse a msgpack message with more than `limit` containers. Raises ContainersError with both figures."""
+    """Refuse a msgpack message with more than `limit` containers. Raises ContainersError with size and limit."""
     flat = bytes(data)
     suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
     if suspects > limit and _more_than(flat, limit, len(flat)):
@@ -86,9 +87,10 @@ def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONT
 
 @functools.cache
 def _runs() -> re.Pattern[bytes]:
-    """Matches values of msgpack that are no containers, as many as follow each other: at C speed, as far as it goes.
+    """A pattern for a run of msgpack values that are no containers, so that they are skipped at the speed of C.
 
-    Text and binary longer than 15 bytes (31 where the head says so itself) are left to the caller.
+    Text and binary values longer than 15 bytes (31 with the shortest kind of head) are not matched. The caller skips
+    those.
     """
     one_of = "[{}]".format
     kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
@@ -108,16 +110,18 @@ _FIXED = {
     b"\xcc\xd0": 1, b"\xcd\xd1\xd4": 2, b"\xd5": 3, b"\xca\xce\xd2": 4, b"\xd6": 5, b"\xcb\xcf\xd3": 8, b"\xd7": 9,
     b"\xd8": 17,
 }  # fmt: skip
-"""Heads of numbers and small extensions: how many bytes follow."""
+"""First bytes of numbers and small extensions, with the number of bytes that follow."""
 _COUNTED = {
     b"\xc4\xd9": (1, 0), b"\xc5\xda": (2, 0), b"\xc6\xdb": (4, 0), b"\xc7": (1, 1), b"\xc8": (2, 1), b"\xc9": (4, 1)
 }  # fmt: skip
-"""Heads of text, binary and extensions: the width of their length, and what comes beside the bytes it counts."""
+"""First bytes of text, binary and extensions, with the size of their length field, and the number of further bytes that
+it does not count.
+"""
 _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
 def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
-    """Walk the values of a msgpack message. A malformed one is left for the decoder to refuse."""
+    """Parse the values of a msgpack message and count them. Malformed messages are left for the decoder to refuse."""
     position, containers, values, size, run = 0, 0, 0, len(data), _runs().match
     while position < size:
         if passed := run(data, position):

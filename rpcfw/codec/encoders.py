@@ -1,12 +1,13 @@
-"""Values to bytes, by their declared type: `projection` says what may be sent, msgspec writes it.
+"""Encoding values by their declared type: `projection` decides what may be sent, and msgspec encodes it.
 
-The common case, a value whose objects are all of the declared classes, costs a look at these classes. Everything else
-takes the long way: the value is reduced to what is declared and, unless its class is the declared one or derives from
-it, read back as the receiver will read it, so that what does not fit is told on the side that has the bug.
+Usually all objects are of the declared classes, which takes only a quick check. Otherwise the value is reduced to the
+declared fields. Unless it is an instance of the declared class, the result is also decoded again as the receiver will
+do it, so that an error is raised on the side that has the bug.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,13 +15,14 @@ import msgspec
 
 from rpcfw.codec.models import pack_foreign
 from rpcfw.codec.projection import holds_messages, projection_of, reduced
+from rpcfw.core.choice import records
 
 Buffer = bytes | bytearray | memoryview
 Encoded = bytes | list[Buffer]
-"""One buffer, or several to be sent one after the other, so that large payloads need not be copied together."""
+"""One buffer, or several to be sent one after the other, which saves copying large payloads together."""
 
 LARGE_BYTES = 64 * 1024
-"""A bytes argument of at least this size is sent from where it lies instead of being copied into the message."""
+"""A bytes argument of at least this size is sent without being copied into the message."""
 
 ENCODER = msgspec.msgpack.Encoder(enc_hook=pack_foreign)
 encode_value: Callable[[Any], bytes] = ENCODER.encode
@@ -28,11 +30,11 @@ _UNKNOWN = object()
 
 
 def encoder_of(declared: Any, check: Callable[[bytes], object]) -> Callable[[Any], bytes]:
-    """What encodes values of a declared type.
+    """Make the encoder for a declared type.
 
     Args:
         declared: the type.
-        check: raises when a receiver would refuse a message.
+        check: raises an error if a receiver would refuse a message.
     """
     projection = projection_of(declared)
     if projection.is_open:
@@ -54,14 +56,15 @@ def encoder_of(declared: Any, check: Callable[[bytes], object]) -> Callable[[Any
 
         return encode_flat
 
-    if only is not None and projection.rows is not None:  # the usual nested message, an order with its lines
+    # the common case of a nested message, such as an order with its lines
+    if only is not None and projection.rows is not None:
         get, row = projection.rows
 
         def encode_with_rows(value: Any) -> bytes:
             if type(value) is only:
                 try:
                     rows = get(value)
-                except AttributeError:  # left out
+                except AttributeError:  # the field is not set
                     return encode_value(value)
                 if type(rows) is list:
                     for item in rows:
@@ -70,7 +73,9 @@ def encoder_of(declared: Any, check: Callable[[bytes], object]) -> Callable[[Any
                     return encode_value(value)
             return encode_reduced(value)
 
-        return encode_with_rows
+        if records is None:
+            return encode_with_rows
+        return functools.partial(records.encode_rows, only, get, row, encode_value, encode_reduced)
 
     if only is not None and look is not None:
 
@@ -89,7 +94,7 @@ def encoder_of(declared: Any, check: Callable[[bytes], object]) -> Callable[[Any
 
 
 def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
-    """What encodes a declared `bytes`: large ones are not copied."""
+    """Make the encoder for `bytes`, which does not copy large ones."""
 
     def encode_bytes(value: Any) -> Encoded:
         if type(value) is bytes and len(value) >= LARGE_BYTES:
@@ -100,9 +105,9 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
 
 
 def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """What reduces arguments to their declared types, given by name and type; None where all may be sent as they are.
+    """Make the function that reduces arguments to their declared types; None if no type needs that.
 
-    Only message classes have something to hide. Whatever else does not fit the receiver refuses.
+    Only message classes may have undeclared fields. All other mistakes are left for the receiver to refuse.
     """
     parts = [
         (place, name, projection_of(declared))
@@ -124,7 +129,10 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
 def vectored(
     names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded]
 ) -> Callable[[tuple[Any, ...]], Encoded]:
-    """Send large bytes arguments from where they lie, after the rest of the map: so the last one can be received so."""
+    """Encode large bytes arguments without copying them.
+
+    They follow the rest of the map, so that the receiver need not copy the last one either.
+    """
     keys = tuple(encode_value(name) for name in names)
 
     def encode_vectored(values: tuple[Any, ...]) -> Encoded:

@@ -1,7 +1,8 @@
-"""Named aliases spelled out for msgspec, which knows none of typing_extensions, and none that hold themselves.
+"""Replacing type aliases by their definitions for msgspec, which does not support those of typing_extensions, nor
+recursive ones.
 
-What an alias holds of itself is spelled out for a few levels. Below them stands a class that msgspec hands over to
-`read_deeper`, which begins anew there: so JSON-like values of any depth are validated at msgspec's speed.
+A recursive alias is expanded for a few levels. Below these stands a placeholder class. When msgspec reaches it,
+`read_deeper` continues with a new expansion. So JSON-like values of any depth are validated at the speed of msgspec.
 """
 
 from __future__ import annotations
@@ -20,32 +21,37 @@ from rpcfw.hints import aliased, class_hints, is_alias, rebuilt
 from rpcfw.hints import parts_of as parts_in
 
 _MOST_SPELLED_OUT = 64
-"""An alias is spelled out within itself as far as it would occur so often on the last level."""
+"""An alias is expanded within itself until its last level would contain it this number of times."""
 _READ_BY_MSGSPEC: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
 
 Hook = Callable[[Any, Any], Any]
 
 
-class _AnyInstance(type):
+class AnyInstance(type):
+    """Makes every value an instance, for placeholder classes whose values are checked elsewhere."""
+
     def __instancecheck__(cls, instance: object) -> bool:
         return True
 
 
-class Deeper(metaclass=_AnyInstance):
-    """Stands for a type that was spelled out as far as it goes. Any value passes as an instance: msgspec asks again."""
+class Deeper(metaclass=AnyInstance):
+    """Placeholder for a type below the last expanded level.
+
+    Any value counts as its instance, because msgspec checks that after the hook.
+    """
 
     declared: Any
 
 
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """The type without named aliases; `around` are those that are being spelled out."""
+    """Replace the aliases in a type. `around` are the aliases that are being expanded."""
     if is_alias(declared):
         if around.count(declared) >= _levels_of(declared):
             return _deeper(declared)
         return _spelled_out(declared, around)
     parts = tuple(expanded(part, around) for part in parts_in(declared))
-    if is_union(declared) and any(isinstance(part, _AnyInstance) for part in parts):
-        return _deeper(declared)  # msgspec cannot tell such a class from the other members
+    if is_union(declared) and any(isinstance(part, type) and issubclass(part, Deeper) for part in parts):
+        return _deeper(declared)  # msgspec cannot tell the placeholder class from other members of a union
     return rebuilt(declared, parts)
 
 
@@ -77,19 +83,19 @@ def _deeper(declared: Any) -> Any:
 
 
 class _DeeperError(ValueError):
-    """What was wrong further down. msgspec adds the path that leads here, and knows none but its own errors and these.
+    """A validation error below the last expanded level, in a form to which msgspec adds the path.
 
     Attributes:
-        errors: those of pydantic, where it was a model.
+        errors: the method of pydantic's error, if a model was invalid.
     """
 
     def __init__(self, error: msgspec.ValidationError) -> None:
-        super().__init__(str(error).replace("`$[0]", "`$"))  # the holder's only field
+        super().__init__(str(error).replace("`$[0]", "`$"))  # remove the index of the holder's only field
         self.errors = getattr(error.__cause__, "errors", None)
 
 
 def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
-    """Validate a plain value that was found where spelling out had ended. Raises ValueError."""
+    """Validate a value at a placeholder. Raises ValueError."""
     try:
         holder: Any = msgspec.convert((value,), _holder(stand_in.declared, hook), dec_hook=hook)
     except msgspec.ValidationError as error:
@@ -99,17 +105,17 @@ def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
-    """A class of one field: msgspec takes types apart anew for each conversion, but for those of classes."""
+    """A class with one field. msgspec caches its analysis of a type only for classes."""
     holder = msgspec.defstruct("Holder", [("value", expanded(declared))], array_like=True)
     decoder_of(holder, hook)
     return holder
 
 
 def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
-    """msgspec's decoder of a type, also where classes in it have fields of named aliases."""
+    """Make msgspec's decoder for a type, which may contain aliases, also in the fields of classes."""
     try:
         return msgspec.msgpack.Decoder(declared, dec_hook=hook)
-    except (TypeError, RecursionError):  # an alias that msgspec does not know, or one that holds itself
+    except (TypeError, RecursionError):  # msgspec does not know the alias, or it is recursive
         with _without_aliases(declared):
             return msgspec.msgpack.Decoder(expanded(declared), dec_hook=hook)
 
@@ -119,7 +125,9 @@ _replacing = threading.Lock()
 
 @contextlib.contextmanager
 def _without_aliases(declared: Any) -> Iterator[None]:
-    """Message classes in a type have annotations without aliases meanwhile. msgspec reads them once, and remembers."""
+    """Replace the annotations of message classes by ones without aliases while msgspec reads them, which it does
+    once.
+    """
     with _replacing:
         spelled_out: dict[Any, dict[str, Any]] = {}
         for part in parts_of(declared, inside=_READ_BY_MSGSPEC):

@@ -1,4 +1,4 @@
-"""pydantic models inside messages: packed as maps of their fields. How they are read is in `validators`."""
+"""Encoding pydantic models, as maps of their fields. Decoding is in `validators`."""
 
 from __future__ import annotations
 
@@ -8,19 +8,29 @@ from typing import Any, get_args
 
 from rpcfw.codec.plain import converter_of
 from rpcfw.codec.structure import is_native
+from rpcfw.core.choice import records
 
 _MISSING = object()
+_MOST_KNOWN = 4096
+_unconverted: dict[type, tuple[str, ...]] = {}
+"""The fields of models whose values are all sent unchanged."""
 
 
-def pack_foreign(value: Any) -> Any:
-    """msgspec's hook for values it does not know: models become maps of their fields, what stands for a builtin value
-    becomes that, and anything else is refused.
-    """
+def _pack(value: Any) -> Any:
     cls: Any = type(value)
     return _packer(cls)(value)
 
 
-@functools.lru_cache(maxsize=4096)
+pack_foreign: Callable[[Any], Any] = (
+    _pack if records is None else functools.partial(records.fields_of_model, _unconverted, _pack)
+)
+"""msgspec's hook for objects that it does not know.
+
+Models become maps of their fields, and values such as numpy scalars become built-in ones. Anything else is refused.
+"""
+
+
+@functools.lru_cache(maxsize=_MOST_KNOWN)
 def _packer(cls: Any) -> Callable[[Any], Any]:
     if hasattr(cls, "__pydantic_decorators__"):
         return packer_of(cls)
@@ -30,11 +40,11 @@ def _packer(cls: Any) -> Callable[[Any], Any]:
     return convert
 
 
-@functools.lru_cache(maxsize=4096)
+@functools.lru_cache(maxsize=_MOST_KNOWN)
 def packer_of(model: Any) -> Callable[[Any], Any]:
-    """What makes the map of the fields that a model declares, of an instance of it or of a subclass.
+    """Make the function that converts an instance of a model, or of a subclass, to a map of the model's fields.
 
-    Values that msgpack has a form for are taken as they are. All others are written by pydantic, as in its JSON.
+    Values that msgpack supports are not converted. pydantic converts all others, as for JSON.
     """
     decorators = model.__pydantic_decorators__
     serialize = model.__pydantic_serializer__.to_python
@@ -44,19 +54,22 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
     if getattr(model, "__pydantic_root_model__", False):
         return lambda value: value.root
     written = written_fields(model)
-    as_they_are = frozenset(model.model_fields.keys() - written.keys())
+    as_they_are = {
+        name: None for name in model.model_fields if name not in written
+    }  # in the order of the fields
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
     keeps_more = model.model_config.get("extra") == "allow"
+    if not groups and not keeps_more and len(_unconverted) < _MOST_KNOWN:
+        _unconverted[model] = tuple(model.model_fields)
 
     def pack(value: Any) -> Any:
         state = value.__dict__
-        if not groups and not keeps_more and state.keys() == as_they_are:
+        if not groups and not keeps_more and state.keys() == as_they_are.keys():
             return state
         packed = {}
         for name in as_they_are:
-            field = (
-                state[name] if name in state else getattr(value, name, _MISSING)
-            )  # a mapper may load it late
+            # an ORM may load it on access
+            field = state[name] if name in state else getattr(value, name, _MISSING)
             if field is not _MISSING:
                 packed[name] = field
         for mode, names in groups:
@@ -67,12 +80,12 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
 
 
 def written_fields(model: Any) -> dict[str, str]:
-    """The fields that pydantic has to write, each with the mode for it."""
+    """The fields that pydantic has to convert, each with the serialization mode."""
     return {name: mode for name in model.model_fields if (mode := _written(model, name))}
 
 
 def _written(model: Any, name: str) -> str:
-    """The mode in which pydantic has to write a field, empty where its value is sent as it is."""
+    """The serialization mode of a field; empty if its value is sent unchanged."""
     info = model.model_fields[name]
     for serializer in model.__pydantic_decorators__.field_serializers.values():
         if name in serializer.info.fields or "*" in serializer.info.fields:

@@ -1,7 +1,8 @@
-"""Values that stand for plain ones: subclasses of str or datetime, numpy scalars, lazy strings, other collections.
+"""Converting subclasses and look-alikes of built-in types: subclasses of str or datetime, numpy scalars, lazy strings,
+other collections.
 
-A declared `str` means text, whatever class carries it, so these are sent as the builtin that they stand for. Objects of
-other classes are none of this module's business: what may be sent of them only a declared type can say.
+They are sent as the built-in type, since a declared `str` means text of any class. Message classes are handled
+elsewhere, because only a declared type says which of their fields may be sent.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def _timedelta(value: Any) -> Any:
 
 
 def _from_array_library(value: Any) -> Any:
-    if value.dtype.kind in "mM":  # nanoseconds, which no datetime has, would come out as a number
+    if value.dtype.kind in "mM":  # as nanoseconds, which datetime lacks, the value would become a number
         value = value.astype(value.dtype.str[:3] + "[us]")
     return value.tolist()
 
@@ -44,14 +45,14 @@ _TIMES: dict[str, Any] = {
     "time": datetime.time,
     "timedelta": datetime.timedelta,
 }
-"""The classes as they were at import: libraries that freeze time in tests put others into the module `datetime`."""
+"""The original classes. Libraries that freeze time in tests replace those in the module `datetime`."""
 
 _CONVERTERS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__),
     (int, int.__int__),
     (float, float.__float__),
     (bytes, lambda value: bytes(memoryview(value))),
-    (_TIMES["datetime"], _datetime),  # before date, which it derives from
+    (_TIMES["datetime"], _datetime),  # before date, its base class
     (_TIMES["date"], _date),
     (_TIMES["time"], _time),
     (_TIMES["timedelta"], _timedelta),
@@ -67,13 +68,12 @@ _CONVERTERS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 
 @functools.lru_cache(maxsize=4096)
 def converter_of(cls: type) -> Callable[[Any], Any] | None:
-    """What makes the builtin value of one of this class, None where it stands for none."""
-    if hasattr(cls, "dtype") and hasattr(
-        cls, "tolist"
-    ):  # before float, which a scalar of numpy may derive from
+    """The function that converts objects of a class to a built-in value; None if there is none."""
+    # before float, which may be the base of a numpy scalar
+    if hasattr(cls, "dtype") and hasattr(cls, "tolist"):
         return _from_array_library
     if hasattr(cls, "casefold") and hasattr(cls, "encode") and not issubclass(cls, str):
-        return str  # lazy strings and their like have the methods of one
+        return str  # lazy strings have the methods of str
     for base, convert in _CONVERTERS:
         if issubclass(cls, base):
             return convert

@@ -1,8 +1,8 @@
-"""One plan per declared type: how its values become bytes and how bytes become valid values again.
+"""Plans: how values of a declared type are encoded and decoded.
 
-A plan is built once and holds bound C functions, so using it costs no Python of ours. The engine follows from the
-declared type alone, never from a peer's wish: msgspec for builtins, dataclasses and Structs, pydantic-core for
-pydantic models inside them, a pydantic TypeAdapter where only pydantic can tell union members apart.
+A plan is made once for each type and mostly consists of functions in C. The declared type alone decides which library
+is used: msgspec for built-in types, dataclasses and Structs, pydantic-core for pydantic models in them, and a pydantic
+TypeAdapter for unions of models, which msgspec cannot tell apart.
 """
 
 from __future__ import annotations
@@ -32,26 +32,27 @@ from rpcfw.codec.problems import MessageError, explain_decoding, explain_encodin
 from rpcfw.codec.records import quick_decoder
 from rpcfw.codec.rules import rules_of
 from rpcfw.codec.validators import decodable, unpack_foreign, validator_of
+from rpcfw.core.choice import records
 
 _BINARY_HEAD_BYTES = 5
 _EMPTY_BINARY = b"\xc4\x00"
 _ONE_ITEM = b"\x91"
-"""The head of an array that holds one value."""
+"""The first byte of an array with one item."""
 _UNCHANGING = (str, bytes, int, float, type(None), enum.Enum)
 
 
 def size_of(body: Encoded) -> int:
-    """Bytes in all."""
+    """Total number of bytes."""
     return len(body) if isinstance(body, bytes) else sum(map(len, body))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Plan:
-    """How one declared type travels.
+    """Encodes and decodes values of one declared type.
 
-    `encode` and `decode` raise whatever their engine raises; hand that error to `encoding_error` or
-    `decoding_error`, which search the value for the culprit. So the common case pays nothing for good messages.
-    `decode_small` does the same as `decode` for messages of up to `GUARDED_BYTES`, and is not guarded.
+    `encode` and `decode` raise the errors of the library that does the work. Pass these to `encoding_error` or
+    `decoding_error`, which find the invalid part. So valid messages cost nothing extra. `decode_small` is `decode`
+    without the size checks, for messages of up to `GUARDED_BYTES`.
     """
 
     type: Any
@@ -59,31 +60,34 @@ class Plan:
     decode: Callable[[Buffer], Any]
     decode_small: Callable[[Buffer], Any]
     read: Any = None
-    """The type that is decoded, where that is another: a list of items."""
+    """The type to decode if it differs from `type`, as for a list of items."""
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """Decode a message in two parts: `binary` is all of a `bytes`, the content of the binary value that ends it.
+        """Decode a message in two parts.
 
-        Where that value is declared as `bytes`, it is those, uncopied.
+        Args:
+            head: the message without the content of its last value, which is binary.
+            binary: that content. It covers a whole `bytes` object, which is returned uncopied if the value is declared
+                as `bytes`.
         """
         if self.type is bytes and len(head) == _BINARY_HEAD_BYTES:
             return binary.obj
         return self.decode(head + binary)
 
     def encoding_error(self, error: Exception, value: Any) -> MessageError:
-        """What to raise when `encode` has failed."""
+        """The error to raise after `encode` has failed."""
         return error if isinstance(error, MessageError) else explain_encoding(error, value)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
-        """What to raise when `decode` has failed."""
+        """The error to raise after `decode` has failed."""
         return explain_decoding(error, data, self.decode, self.read or self.type)
 
 
 def plan_of(declared: Any) -> Plan:
-    """The plan of a declared type. Raises TypeError, with the reason, for a type that cannot travel."""
+    """The plan of a declared type. Raises TypeError, with the reason, if the type cannot be serialized."""
     try:
         hash(declared)
-    except TypeError:  # what stands in an Annotated may be anything
+    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
         return _make_plan(declared)
     return _known_plan(declared)
 
@@ -105,14 +109,14 @@ _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
 
 
 def plan_of_items(item: Any) -> Plan:
-    """The plan of a batch of stream items: encodes one item, decodes an array of them."""
+    """The plan for a stream: encodes single items, and decodes arrays of items."""
     batch = plan_of(list[item])
-    encode = encode_value if item is bytes else plan_of(item).encode  # in one piece
+    encode = encode_value if item is bytes else plan_of(item).encode  # as one buffer
     return Plan(item, encode, batch.decode, batch.decode_small, list[item])
 
 
 def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
-    """The items of a batch before the first that does not fit, where the batch as a whole was refused."""
+    """The valid items at the beginning of a batch that was refused as a whole."""
     items: list[Any] = []
     with contextlib.suppress(Exception):
         for item in msgspec.msgpack.decode(batch, type=list[msgspec.Raw]):
@@ -121,25 +125,31 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
 
 
 def plan_of_arguments(name: str, fields: Sequence[tuple[str, Any, Any]], required: Any) -> ArgumentsPlan:
-    """The plan of a call's arguments: a tuple of values to a map by name, and back.
+    """The plan for a call's arguments, which are a tuple in Python and a map with names on the wire.
 
     Args:
-        name: what to call it in errors.
-        fields: name, declared type and default of each; `required` stands for no default.
+        name: the name for errors.
+        fields: name, declared type and default of each argument.
+        required: the value that stands for no default.
     """
     if not all(default is required or isinstance(default, _UNCHANGING) for _, _, default in fields):
         return _make_arguments_plan(name, fields, required)
-    exactly = tuple((field, declared, type(default), default) for field, declared, default in fields)
+    exactly: tuple[Any, ...] = tuple(
+        (field, declared, type(default), default) for field, declared, default in fields
+    )
     try:
         hash(exactly)
-    except TypeError:  # what stands in an Annotated may be anything
+    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
         return _make_arguments_plan(name, fields, required)
     return _known_arguments_plan(exactly, required)
 
 
 @functools.lru_cache(maxsize=4096)
 def _known_arguments_plan(fields: tuple[tuple[str, Any, type, Any], ...], required: Any) -> ArgumentsPlan:
-    """One plan for all methods that take the same. The types of defaults tell 1 from True."""
+    """One plan for all methods with the same parameters.
+
+    The types of defaults are compared too, because 1 equals True.
+    """
     return _make_arguments_plan(
         "arguments", [(name, declared, default) for name, declared, _, default in fields], required
     )
@@ -164,6 +174,8 @@ def _make_arguments_plan(name: str, fields: Sequence[tuple[str, Any, Any]], requ
         return encode_value(dict(zip(names, values, strict=True)))
 
     encode: Callable[[tuple[Any, ...]], Encoded] = encode_in_order if in_order else encode_by_name
+    if in_order and records is not None:
+        encode = functools.partial(records.encode_arguments, record, encode_value)
     binaries = [(encode_value(name), place) for place, name in enumerate(names) if fields[place][1] is bytes]
     binaries.sort(key=lambda binary: -len(binary[0]))
     if binaries:
@@ -194,7 +206,7 @@ def _after(
 
 
 def _default(value: Any) -> Any:
-    """A default as msgspec takes it. What can be changed is made anew for each call that leaves it out."""
+    """A default in msgspec's form. Mutable ones are copied for each call that uses them."""
     if isinstance(value, _UNCHANGING):
         return msgspec.field(default=value)
     return msgspec.field(default_factory=lambda: copy.deepcopy(value))
@@ -202,18 +214,19 @@ def _default(value: Any) -> Any:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class ArgumentsPlan(Plan):
-    """The plan of a call's arguments.
+    """The plan for a call's arguments.
 
-    `decode_record` gives a Struct where `decode_small` gives a tuple: who makes one of that itself saves a call.
+    `decode_record` returns a Struct instead of the tuple from `decode_small`, which saves a function call if the caller
+    builds its own tuple.
     """
 
     names: tuple[str, ...] = ()
     binaries: tuple[tuple[bytes, int], ...] = ()
-    """Parameters declared as `bytes`: the name as it is encoded, and the place. Longer names first."""
+    """The parameters declared as `bytes`: their encoded names and their positions. Longer names come first."""
     decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """As for any plan."""
+        """As in `Plan`."""
         before = head[:-_BINARY_HEAD_BYTES]
         for name, place in self.binaries:
             if before.endswith(name):
@@ -222,14 +235,17 @@ class ArgumentsPlan(Plan):
         return self.decode(head + binary)
 
     def encoding_error(self, error: Exception, value: Any) -> MessageError:
-        """As for any plan, with the arguments by their names."""
+        """As in `Plan`, but names the argument."""
         return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)))
 
 
 def _decoders(
     declared: Any, parts: Sequence[Any] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """For messages of any size, and for small ones. `parts` are the types in a class that was made for one method."""
+    """Decoders for messages of any size, and for small ones.
+
+    `parts` are the field types of a class that was made for one method.
+    """
     decode = _model_decoder(declared) or _msgspec_decoder(declared)
     parts = parts or [declared]
     rules = rules_of(declared) if any(map(rules_of, parts)) else None
@@ -259,10 +275,11 @@ def _msgspec_decoder(declared: Any) -> Callable[[Buffer], Any]:
 
 
 def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:
-    """For a model by itself: to its validator without the detour over msgspec's hook, which looks it up each time."""
-    is_model = isinstance(declared, type) and not dataclasses.is_dataclass(
-        declared
-    )  # msgspec reads those itself
+    """For a model that is the whole message: call its validator directly, which is faster than through msgspec's
+    hook.
+    """
+    # msgspec reads dataclasses itself
+    is_model = isinstance(declared, type) and not dataclasses.is_dataclass(declared)
     validate = validator_of(declared) if is_model else None
     if validate is None:
         return None

@@ -1,7 +1,7 @@
-"""Why a message was refused, for a person: the field by its path, the value found there, what was expected.
+"""Errors about invalid messages: they name the field by its path, the value found there, and what was expected.
 
-Only called once something is wrong, so it may search: it decodes without a type, walks to the path the engine
-names, and shows the value shortened.
+This code runs only after an error, so it may take its time. It decodes the message without a type and follows the path
+from the library's error.
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]
 _MAX_SHOWN = 60
 _MAX_SEARCHED_BYTES = 1 << 20
 _ANY_KEY = "..."
-"""How msgspec names the key of a dict in a path: not at all."""
+"""msgspec's errors have this in a path in place of a dict's key."""
 
 Buffer = bytes | bytearray | memoryview
 
 
 class MessageError(ValueError):
-    """A message does not fit its declared type, or a value cannot be sent. Names the field by path and the value.
+    """A message does not fit its declared type, or a value cannot be sent. The text names the field by its path, and
+    the value.
 
     Attributes:
-        summary: the same without the value, for those who may not see it.
+        summary: the text without the value, for recipients who may not see it.
     """
 
     def __init__(self, text: str, summary: str = "") -> None:
@@ -40,12 +41,12 @@ class MessageError(ValueError):
 
 
 class PlacedError(MessageError):
-    """What is wrong with one part of a value, known by its path from the place where it was found.
+    """An error about one part of a value, with the path to that part.
 
     Args:
         problem: what is wrong.
-        found: the value, as the end of the sentence.
-        path: leads to the part: ``.name`` and ``[3]`` for each step.
+        found: the end of the sentence, with the value.
+        path: the path to the part, with ``.name`` or ``[3]`` for each step.
     """
 
     def __init__(self, problem: str, found: str = "", path: str = "") -> None:
@@ -54,7 +55,7 @@ class PlacedError(MessageError):
         self._parts = problem, found, path
 
     def within(self, step: str) -> PlacedError:
-        """The same, seen from one step further out."""
+        """The same error with a longer path, for the object around the value."""
         problem, found, path = self._parts
         return PlacedError(problem, found, step + path)
 
@@ -62,20 +63,21 @@ class PlacedError(MessageError):
 def explain_decoding(
     error: Exception, data: Buffer, decode: Callable[[Buffer], Any], declared: Any
 ) -> MessageError:
-    """What to raise for a decoding error: with the path and the value that broke the rule.
+    """Convert a decoding error to one that has the path and the invalid value.
 
     Args:
-        error: what `decode` has raised.
-        data: what it was given.
-        decode: asked again about parts of the message, to find the key of a dict.
-        declared: the type that `decode` makes.
+        error: the error that `decode` raised.
+        data: the message.
+        decode: called again with parts of the message, to find the key in a dict.
+        declared: the type that `decode` returns.
     """
     if isinstance(error, MessageError):
         return error
     if isinstance(error, RecursionError):
         return MessageError("the message is nested too deeply; flatten it or send it as a stream")
     located: Any = getattr(error, "errors", None)
-    if callable(located):  # pydantic_core.ValidationError; msgspec raises its own when the model lies inside
+    # a pydantic_core.ValidationError; inside other types, msgspec raises its own error instead
+    if callable(located):
         reported: Any = located
         problems = reported()[:5]
         places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
@@ -111,13 +113,13 @@ def explain_decoding(
 
 
 def explain_encoding(error: Exception, value: Any) -> MessageError:
-    """What to raise for an encoding error: names the first part of `value`, by path, that cannot be serialized."""
+    """Convert an encoding error to one that names the first part of `value` that cannot be serialized."""
     for path, part in _parts("", value, 0):
         place = path or "the value"
         try:
             msgspec.msgpack.encode(part, enc_hook=_as_empty)
         except RecursionError:
-            return MessageError(f"{place}: nested too deeply, or holds itself")
+            return MessageError(f"{place}: nested too deeply, or contains itself")
         except OverflowError:
             if isinstance(part, datetime.datetime):
                 reason = "is before the year 1 or after the year 9999 in UTC, in which it is sent"
@@ -139,7 +141,7 @@ def _as_empty(value: Any) -> Any:
 
 
 def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
-    """The leaves of a value with their paths; containers only by what they hold."""
+    """The scalars in a value, with their paths."""
     if depth > 100:
         yield path, value
     elif isinstance(value, dict):
@@ -160,19 +162,24 @@ def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
 
 
 def _path_of(message: str) -> str:
-    """The path at the end of msgspec's message. What was read in several goes has one for each, the innermost first."""
+    """The path at the end of msgspec's message.
+
+    If a value was read in several stages, there are several paths, the innermost first.
+    """
     match = _AT.match(message)
     pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
     return "".join(reversed(pieces)).removeprefix(".")
 
 
 def _steps(path: str) -> list[tuple[str, str]]:
-    """Names and indices on the way, of which one is empty each time."""
+    """The steps of a path, as pairs of a name and an index, one of which is empty."""
     return _STEP.findall("." + path if path and not path.startswith("[") else path)
 
 
 def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[str, str]:
-    """A path with the keys of dicts in it, and `: 'three'`, the value there; as far as they can be found."""
+    """Follow a path in a message. Returns the path with the keys of dicts, and the value there as in `: 'three'`. If it
+    cannot be followed, the path is returned unchanged.
+    """
     if len(data) > _MAX_SEARCHED_BYTES:
         return path, ""
     try:
@@ -188,7 +195,9 @@ def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[s
 
 
 def _culprit(entries: dict[Any, Any], message: Any, path: str, decode: Callable[[Buffer], Any]) -> Any:
-    """The key of an entry that is refused at `path`, by halves; the other entries are taken out of the message."""
+    """Find the key of the invalid entry in a dict by bisection, decoding the message with half of the entries each
+    time.
+    """
     suspects = list(entries.items())
     while True:
         half = suspects[: (len(suspects) + 1) // 2]

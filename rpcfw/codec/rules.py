@@ -1,7 +1,8 @@
-"""Rules in `Annotated` that msgspec does not know: those of annotated_types and pydantic, bounds and validators alike.
+"""Checking the constraints and validators in `Annotated` that msgspec does not support: those of annotated_types and
+pydantic.
 
-Outside pydantic models nobody would see to them. So what msgspec has decoded is shown to pydantic where its type has
-such a rule, and nowhere else.
+Within pydantic models, pydantic checks them. Elsewhere nothing would, so decoded values are passed to pydantic, but
+only where their type has such rules.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from rpcfw.hints import aliased, is_alias, rebuilt
 from rpcfw.hints import parts_of as parts_in
 
 Check = Callable[[Any], Any]
-"""Returns the value, as a validator may have changed it. Raises PlacedError."""
+"""Returns the value, which a validator may have changed. Raises PlacedError."""
 Fields = list[tuple[str, str, Check | None, "Classes"]]
-"""The fields of a class: attribute, name, the check of those with rules, and the classes that may stand there."""
+"""The fields of a class: attribute, name, the check for its rules, and the classes of objects in it."""
 Classes = Mapping[type, Fields]
-"""The classes that may stand in a value. Two uses of a generic one are two: each has its own arguments."""
+"""Classes by type. Different uses of a generic class are separate, as their fields have different types."""
 
 _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 
 
 @remembered
 def rules_of(declared: Any) -> Check | None:
-    """What checks the rules of a type and of all that stands in it, None where there are none.
+    """The function that checks all rules in a type; None if there are none.
 
-    Raises TypeError for a rule that cannot be checked where it stands.
+    Raises TypeError if a rule cannot be checked.
     """
     known: list[tuple[Any, Fields]] = []
     classes = _classes_in(declared, known)
@@ -47,7 +48,10 @@ def rules_of(declared: Any) -> Check | None:
 
 
 def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """The classes that may stand in a value of a type, but not those in their fields; `known` are all that were met."""
+    """The classes of objects in a value of a type, without those in the objects' fields.
+
+    `known` collects all classes.
+    """
     found: dict[type, Fields] = {}
     for part in parts_of(declared, inside=("typed dict", "named tuple")):
         cls = get_origin(part) or part
@@ -61,7 +65,7 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
         if other == declared:
             return fields
     fields = []
-    known.append((declared, fields))  # it may hold itself
+    known.append((declared, fields))  # before its fields, as the class may be recursive
     for field in fields_of(declared):
         classes = _classes_in(field.type, known)
         fields.append((field.attribute, field.name, _own_rules(field.type), classes))
@@ -69,7 +73,10 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
 
 
 def _leave_out_what_has_no_rules(known: list[tuple[Any, Fields]]) -> bool:
-    """Keep the fields that have a rule or lead to one: a long list beside them is not walked. False for none."""
+    """Remove fields without rules, so that large lists without rules are not visited.
+
+    Returns False if no rule is left.
+    """
     ruled: set[int] = set()
 
     def leads(field: tuple[str, str, Check | None, Classes]) -> bool:
@@ -83,7 +90,7 @@ def _leave_out_what_has_no_rules(known: list[tuple[Any, Fields]]) -> bool:
 
 
 def _visit(value: Any, classes: Classes) -> None:
-    """Check the objects in a value that has just been decoded, which nobody else has seen yet."""
+    """Check the objects in a value that was just decoded. They may be changed, as no other code has them yet."""
     if isinstance(value, list | tuple | set | frozenset):
         parts = [(f"[{place}]", part, classes) for place, part in enumerate(value)]
     elif isinstance(value, dict):
@@ -113,9 +120,10 @@ def _has_rules(declared: Any) -> bool:
 
 
 def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """What stands in the Annotated of a type and of its parts. Of classes only those that pydantic reads itself.
+    """The metadata of all Annotated in a type. The fields of a class are included only if pydantic reads the class
+    itself.
 
-    `around` are the named aliases that it stands in.
+    `around` are the aliases that contain the type.
     """
     while isinstance(declared, NewType) or is_alias(declared):
         if declared in around:
@@ -133,18 +141,17 @@ def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
 
 
 def _is_rule(note: Any) -> bool:
-    if hasattr(note, "when_used"):  # a serializer
+    if hasattr(note, "when_used"):  # it affects serialization only
         return False
-    if hasattr(note, "metadata") and hasattr(
-        note, "annotation"
-    ):  # pydantic's Field, which may be but a description
+    # pydantic's Field, which may have a description only
+    if hasattr(note, "metadata") and hasattr(note, "annotation"):
         return bool(note.metadata)
     made_by = type(note) if not isinstance(note, type) else note
     return made_by.__module__.partition(".")[0] in _MAKERS or hasattr(note, "__get_pydantic_core_schema__")
 
 
 class _Instance:
-    """Has pydantic take objects of a class as they are: msgspec has read them, and each field has its own check."""
+    """Makes pydantic accept objects of a class without looking at them. Their fields are checked separately."""
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -156,7 +163,7 @@ class _Instance:
 
 
 def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """A type as pydantic reads it, which knows no Structs and, before Python 3.12, no TypedDict of typing."""
+    """Convert a type for pydantic, which does not support Structs or, before Python 3.12, the TypedDict of typing."""
     while isinstance(declared, NewType):
         declared = declared.__supertype__
     if is_alias(declared):
@@ -166,7 +173,7 @@ def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
         return Annotated[Any, _Instance(cls)]
     if sort_of(cls) != "typed dict":
         return rebuilt(declared, tuple(_readable(part, around) for part in parts_in(declared)))
-    if declared in around:  # it holds itself
+    if declared in around:  # it is recursive
         return dict[str, Any]
     from typing_extensions import TypedDict
 
@@ -175,14 +182,14 @@ def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
         hint = get_args(field.type)[0] if get_origin(field.type) in (Required, NotRequired) else field.type
         hint = _readable(hint, (*around, declared))
         fields[field.name] = hint if field.name in cls.__required_keys__ else NotRequired[hint]
-    make: Any = TypedDict  # for type checkers the fields would have to be written here
+    make: Any = TypedDict  # type checkers want literal fields in a call of TypedDict
     made = make(cls.__name__, fields)
     made.__pydantic_config__ = {"arbitrary_types_allowed": True}
     return made
 
 
 def _own_rules(declared: Any) -> Check | None:
-    """What checks the rules of a type itself, and of the parts of a collection."""
+    """The check for the rules of a type itself, and of the items if it is a collection."""
     if not _has_rules(declared):
         return None
     from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
@@ -203,7 +210,7 @@ def _own_rules(declared: Any) -> Check | None:
             problem = error.errors()[0]
             steps = "".join(f"[{step!r}]" for step in problem["loc"])
             raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
-        except TypeError as error:  # a rule about lengths at a number, which pydantic notices here
+        except TypeError as error:  # pydantic notices only here that a length is checked on a number
             raise PlacedError(f"a rule of its type cannot be applied: {error}") from None
 
     return check

@@ -1,11 +1,10 @@
-"""Declared types taken apart: what a type means without its wrappers, and the fields of classes that are messages.
+"""Analysing declared types: removing wrappers such as Annotated, and listing the fields of message classes.
 
-What may be declared is judged when a service is declared (see `interface`); here all of it is taken to be right.
+Types are checked when a service is declared (see `interface`), so they are valid here.
 """
 
 from __future__ import annotations
 
-import collections.abc
 import dataclasses
 import datetime
 import decimal
@@ -15,9 +14,9 @@ import types
 import typing
 import uuid
 from collections.abc import Callable, Container, Iterator
-from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
-from rpcfw.hints import aliased, class_hints, is_alias
+from rpcfw.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, class_hints, is_alias
 
 SCALARS: dict[Any, tuple[type, ...]] = {
     type(None): (type(None),),
@@ -35,26 +34,10 @@ SCALARS: dict[Any, tuple[type, ...]] = {
     decimal.Decimal: (decimal.Decimal,),
     uuid.UUID: (uuid.UUID,),
 }
-"""Types of a single value, and the classes whose values are sent for them as they are."""
+"""The scalar types, and for each the classes whose values msgspec encodes directly."""
 
-ARRAYS = (
-    *(
-        list,
-        set,
-        frozenset,
-        collections.abc.Sequence,
-        collections.abc.MutableSequence,
-        collections.abc.Collection,
-    ),
-    *(collections.abc.Set, collections.abc.MutableSet),
-)
-MAPS = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
-_QUALIFIERS = {
-    typing.Final,
-    typing.Required,
-    typing.NotRequired,
-    getattr(typing, "ReadOnly", typing.Required),
-}
+LISTS = (*ARRAYS, *SETS)
+"""Collections that are sent as an array."""
 
 T = TypeVar("T")
 Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
@@ -62,7 +45,7 @@ Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Field:
-    """A field of a class: its attribute, its name on the wire, its type."""
+    """A field of a class: its attribute, its name on the wire, and its type."""
 
     attribute: str
     name: str
@@ -70,10 +53,10 @@ class Field:
 
 
 def bare(declared: Any) -> Any:
-    """A type without annotations and qualifiers, aliases and NewTypes replaced by what they stand for."""
+    """Remove annotations and qualifiers, and replace aliases and NewTypes by their definitions."""
     while True:
         origin = get_origin(declared)
-        if origin is Annotated or origin in _QUALIFIERS:
+        if origin is Annotated or origin is Final or origin in QUALIFIERS:
             declared = get_args(declared)[0]
         elif isinstance(declared, NewType):
             declared = declared.__supertype__
@@ -86,7 +69,7 @@ def bare(declared: Any) -> Any:
 
 
 def sort_of(cls: Any) -> Sort:
-    """What sort of message class it is, empty for any other class."""
+    """The kind of a message class; empty for any other class."""
     if not isinstance(cls, type):
         return ""
     if hasattr(cls, "__struct_fields__"):
@@ -101,14 +84,14 @@ def sort_of(cls: Any) -> Sort:
 
 
 def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Have a function look at each declared type once: an interface names the same types in many methods."""
+    """Cache a function by the declared type, since an interface uses the same types in many methods."""
     known = functools.lru_cache(maxsize=4096)(find)
 
     @functools.wraps(find)
     def look(declared: Any) -> T:
         try:
             hash(declared)
-        except TypeError:  # what stands in an Annotated may be anything
+        except TypeError:  # not hashable, because the metadata of an Annotated may be any object
             return find(declared)
         return known(declared)
 
@@ -117,7 +100,7 @@ def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
 
 @remembered
 def fields_of(declared: Any) -> tuple[Field, ...]:
-    """The fields of a message class, its type variables bound."""
+    """The fields of a message class, with its type variables replaced."""
     cls: Any = get_origin(declared) or declared
     if sort_of(cls) == "model":
         return tuple(Field(name, name, info.annotation) for name, info in cls.model_fields.items())
@@ -136,13 +119,13 @@ def fields_of(declared: Any) -> tuple[Field, ...]:
 
 
 def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
-    """A type and all types that stand in it, bare and each once.
+    """Yield a type and all types in it, without wrappers and without repetitions.
 
     Args:
         declared: the type.
-        inside: the sorts of classes whose fields are looked at too.
+        inside: the kinds of classes whose fields are included.
     """
-    seen: list[Any] = []  # what an Annotated holds may have no hash
+    seen: list[Any] = []  # a list, because the metadata of an Annotated may not be hashable
 
     def walk(part: Any) -> Iterator[Any]:
         if part in seen:
@@ -164,12 +147,12 @@ def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
 
 
 def is_union(declared: Any) -> bool:
-    """Whether a bare type is a union, in either spelling."""
+    """Whether a type is a union, as ``Union[...]`` or with ``|``."""
     return get_origin(declared) in (Union, types.UnionType)
 
 
 def is_native(declared: Any) -> bool:
-    """Whether msgpack has a form for all values of a type: scalars, enums, collections, message classes."""
+    """Whether msgpack supports all values of a type: scalars, enums, collections and message classes."""
     return all(map(_is_native, parts_of(declared)))
 
 
@@ -182,4 +165,4 @@ def _is_native(part: Any) -> bool:
     )
 
 
-_NATIVE = (Any, object, Literal, Union, types.UnionType, tuple, *SCALARS, *ARRAYS, *MAPS)
+_NATIVE = (Any, object, Literal, Union, types.UnionType, tuple, *SCALARS, *LISTS, *MAPS)

@@ -1,7 +1,7 @@
-"""Plain values to pydantic models, by their own rules.
+"""Decoding pydantic models: validates plain values by the rules of the model.
 
-pydantic is imported only when a declared type needs it: a model can only be declared by a program that has imported
-pydantic itself, so looking into `sys.modules` is enough.
+pydantic is imported only if a declared type needs it. A program that declares a model has imported pydantic itself, so
+checking `sys.modules` is enough.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from rpcfw.codec.expansion import Deeper, read_deeper
+from rpcfw.codec.expansion import AnyInstance, Deeper, read_deeper
 from rpcfw.codec.structure import fields_of, is_native, is_union, parts_of, remembered, sort_of
 
 Validate = Callable[[Any], Any]
 
 
 def unpack_foreign(declared: Any, value: Any) -> Any:
-    """msgspec's hook for declared types it does not know: a model validates the plain value."""
+    """msgspec's hook for types that it does not know. A model validates the plain value."""
     if declared is object:
         return value
     if isinstance(declared, type) and issubclass(declared, Deeper):
@@ -33,7 +33,7 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def validator_of(declared: Any) -> Validate | None:
-    """What makes a model of a plain value, by the names of its fields; None for what is no model."""
+    """The function that makes a model from a plain value, by field names; None if the type is no model."""
     validator = getattr(declared, "__pydantic_validator__", None)
     if validator is None:
         return None
@@ -53,7 +53,7 @@ def _core_schema(declared: Any) -> Any:
 
 
 def _is_strict(schema: Any) -> bool:
-    """Whether some part of a core schema takes exact types only."""
+    """Whether any part of a core schema has the strict mode."""
     if isinstance(schema, Mapping):
         if schema.get("strict") is True or schema.get("config", {}).get("strict"):
             return True
@@ -65,9 +65,10 @@ _NO_SCHEMA = ("config", "metadata", "serialization")
 
 
 def _after_conversion(model: Any, validate: Validate) -> Validate:
-    """Validate with values of the types that a strict model demands, which msgpack may have no form for.
+    """Convert values to the types that a strict model requires, such as a date, which msgpack sends as text. Then
+    validate them.
 
-    A value that does not convert is left as it is, so that pydantic says what is wrong.
+    A value that cannot be converted is passed on, so that pydantic reports the error.
     """
     convert = {field.name: _converter(field.type) for field in fields_of(model)}
     is_root = getattr(model, "__pydantic_root_model__", False)
@@ -103,14 +104,14 @@ def _converter(declared: Any) -> Validate:
 
 
 def _also_as_json(validator: Any) -> Validate:
-    """Validate plain values, and what is too strict for these as JSON, where pydantic takes text for a date."""
+    """Validate a plain value. If that is refused, validate it as JSON, where strict mode accepts text for a date."""
     from pydantic import ValidationError
 
     def validate(value: Any) -> Any:
         try:
             return validator.validate_python(value, by_alias=False, by_name=True)
         except ValidationError:
-            if _holds_binary(value):  # JSON has none
+            if _holds_binary(value):  # JSON does not support it
                 raise
             return validator.validate_json(msgspec.json.encode(value), by_alias=False, by_name=True)
 
@@ -127,10 +128,10 @@ def _holds_binary(value: Any) -> bool:
 
 
 def decodable(declared: Any) -> Any:
-    """The declared type as msgspec can take it: itself, or a stand-in that leaves it all to pydantic. Raises TypeError.
+    """The type to give to msgspec: the declared one, or a placeholder if pydantic has to read it. Raises TypeError.
 
-    msgspec cannot tell models in a union apart, pydantic can. The stand-in has a validator as models have, so that
-    `unpack_foreign` treats it as one.
+    msgspec cannot tell models in a union apart, but pydantic can. The placeholder class has a validator like a model,
+    so `unpack_foreign` treats it as one.
     """
     if "pydantic" not in sys.modules or not _joins_models(declared):
         return declared
@@ -147,13 +148,10 @@ def decodable(declared: Any) -> Any:
     return type("Adapted", (_Adapted,), known)
 
 
-class _AnyInstance(type):
-    def __instancecheck__(cls, instance: object) -> bool:
-        return True
-
-
-class _Adapted(metaclass=_AnyInstance):
-    """Base of the stand-ins. Any value passes as an instance: pydantic has checked it, and msgspec asks again."""
+class _Adapted(metaclass=AnyInstance):
+    """Base of the placeholders. Any value counts as an instance, because msgspec checks that after pydantic has
+    validated it.
+    """
 
     __pydantic_validator__: Any
     is_strict: bool
@@ -161,7 +159,7 @@ class _Adapted(metaclass=_AnyInstance):
 
 @remembered
 def _joins_models(declared: Any) -> bool:
-    """Whether a union with a model in it occurs anywhere in a type that pydantic can validate."""
+    """Whether a type contains a union with a model in it."""
     return any(
         is_union(part)
         and len(set(get_args(part)) - {type(None)}) > 1

@@ -1,4 +1,4 @@
-"""Outcomes of an attempt at a call that say nothing to its caller yet: another attempt follows, or may."""
+"""Errors of attempts that were not run where they were sent. Callers see them only where no other attempt follows."""
 
 from __future__ import annotations
 
@@ -7,18 +7,17 @@ from rpcfw.errors import Code, RpcError
 
 
 class Unsent(RpcError):
-    """The outcome of an attempt of which nothing was sent, as its connection was closing or its server does not answer:
-    there is another, once.
+    """Nothing of an attempt was sent, as its connection was closing or its server does not answer. It is repeated once.
 
     Attributes:
-        has_waited: for its turn at the connection, which so was in use: that attempt does not count.
+        has_waited: it had waited for its turn on the connection. Such an attempt does not count.
     """
 
     has_waited = False
 
 
 class Abandoned(RpcError):
-    """The outcome of an attempt that was taken from a server which does not answer: the cluster makes another."""
+    """An attempt was taken back from a server that does not answer. The cluster makes another one."""
 
 
 def deadline_passed(call: Call) -> RpcError:

@@ -1,8 +1,8 @@
-"""Which of a server's methods is meant: found by name in its handshake, and compared where the two sides differ.
+"""Finds the server's method for a call by its name in the handshake, and compares the two where they differ.
 
 A fingerprint that differs is not an error yet: the two sides may still read all or most of what the other sends. So the
-server is asked for its schema, once for each service, and only a method whose calls cannot work is refused, by name and
-before the first call.
+server is asked for its schema, once for each service. Only a method whose calls cannot work is refused, by name and
+before its first call.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ Describe = Callable[[str], Awaitable[Any]]
 """Asks the server for the schema of a service."""
 
 _KEEPS_ITS_SCHEMA: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED, Code.NOT_FOUND)
-"""With these a server refuses to describe itself. What is called then is left to its own rules."""
+"""With these codes a server refuses to describe itself. The call is then made without a comparison."""
 _FOR_THIS_CALLER: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
-"""These are about the credentials of the call that asked: others on the connection may have better ones."""
+"""These depend on the credentials of the call that asked; another call may have better ones."""
 _ASKED_AGAIN_S: Final = 0.2
-"""For so long after such a refusal no other call asks."""
+"""For this time after such a refusal no other call asks."""
 
 
 class Binder:
@@ -150,7 +150,7 @@ class Binder:
     def _agreement(self, spec: MethodSpec, described: _Described) -> Agreement:
         try:
             return described.agreement(spec)
-        except Exception as error:  # what a peer says of itself may be anything
+        except Exception as error:  # the description comes from a peer, and may be anything
             problem = f"{type(error).__name__} {error}"
             message = (
                 f"{spec.path} differs at {self._peer}, whose description of it cannot be read: {problem}"

@@ -1,4 +1,4 @@
-"""Calls that wait for their turn where a server takes no more of them on one connection: in order, and only so many."""
+"""Calls that wait for their turn, in order, where a server takes no more of them on one connection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class CallQueue:
         self._calls = calls
         self._most = most
         self._waiting: OrderedDict[asyncio.Future[bool], Call] = OrderedDict()
-        self._called = 0  # those whose turn has come, and that are not in progress yet
+        self._called = 0  # the number of calls whose turn has come, but which are not in progress yet
         self.limit = 0
 
     def __len__(self) -> int:
@@ -41,7 +41,7 @@ class CallQueue:
         return 0 if self._waiting else max(0, self._left())
 
     async def turn(self, call: Call) -> bool:
-        """Wait until a call may begin, which it must do at once; False when it is to go elsewhere.
+        """Wait until a call may begin. It must begin at once then. Returns False when it is to go elsewhere.
 
         Raises:
             RpcError: RESOURCE_EXHAUSTED when too many wait, DEADLINE_EXCEEDED when its turn does not come in time.
@@ -77,7 +77,7 @@ class CallQueue:
             self._call(place, may_begin=False)
 
     def dismiss(self) -> None:
-        """Let all go on: there is nothing here to wait for any more."""
+        """Let all calls go on, as the connection takes none any more."""
         self.limit = 1 << 62
         self.admit()
 

@@ -1,6 +1,6 @@
-"""Replies that are more than a plain result: what becomes of them for the call that waits.
+"""Replies other than plain results: the outcome that they give the waiting call.
 
-A plain result the connection decodes itself, without a step aside.
+Plain results are decoded by `pending_calls`.
 """
 
 from __future__ import annotations
@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Protocol
 
-from rpcfw.call import Call, unpack_metadata
+from rpcfw.call import Call
 from rpcfw.connection.drifted import DriftedCodec
 from rpcfw.connection.failures import unpack_failure
 from rpcfw.connection.session import Session
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.interface.refusals import label
+from rpcfw.metadata import unpack_metadata
 from rpcfw.method_codec import MethodCodec
 from rpcfw.wire.frames import ERROR, METADATA, PARTED, REFUSED, UNALLOCATED, UNKEPT, split_metadata
 
@@ -23,14 +24,14 @@ Pending = tuple["asyncio.Future[Any]", MethodCodec, Call]
 """A call in progress: its future has the outcome, None where the result is a stream."""
 
 
-class Peer(Protocol):
+class ReplySource(Protocol):
     """Where a reply comes from."""
 
     peer: str
     session: Session
 
 
-def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: Peer) -> None:
+def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: ReplySource) -> None:
     """Give a call the outcome that a reply says: a result or an error, with metadata or without, or a stream's end.
 
     Metadata of more than the connection's `max_metadata_bytes` is not read, and the call fails.

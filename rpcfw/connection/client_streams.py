@@ -1,7 +1,6 @@
-"""The streams of a client's calls: which call has which ends, who feeds them, and when they end.
+"""The streams of a client's calls: opened with the call, fed by a task, and closed with the call.
 
-An end by itself, with its batches and its credit, is in `streams`. What a call is, and what becomes of one that is
-given up, the connection knows.
+One end of a stream, with its batches and its credit, is in `streams`. Calls themselves are kept by `pending_calls`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from rpcfw.method_codec import MethodCodec
 from rpcfw.wire.frames import CREDIT, END, ITEMS, REQUEST, UNKEPT
 
 _Pump = asyncio.Task[None]
-"""Sends a call's stream, beside whoever waits for the call."""
+"""The task that sends a call's stream, while the caller waits for the result."""
 
 
 class ClientStreams:
@@ -63,7 +62,7 @@ class ClientStreams:
             body: of the REQUEST.
         """
         flags, method, extra = head
-        outbox = self._session.outbox
+        writer = self._session.writer
         source: AsyncIterator[Any] | None = None
         if codec.spec.kind.streams_in:
             flags &= ~END
@@ -76,16 +75,16 @@ class ClientStreams:
                 codec.path,
                 self._session.settings.window_bytes,
                 self._session.budget,
-                lambda credit: outbox.send(CREDIT, 0, 0, stream, credit),
+                lambda credit: writer.send(CREDIT, 0, 0, stream, credit),
                 lambda problem: self._abandon(stream, problem),
             )
             receiver.traffic = call.traffic
             future.add_done_callback(receiver.end_with)
-        outbox.send(REQUEST, flags, method, stream, extra, body)
+        writer.send(REQUEST, flags, method, stream, extra, body)
         pump: _Pump | None = None
         if source is not None:
             assert codec.items_in is not None
-            sender = self._senders[stream] = ItemSender(self._loop, outbox, codec.items_in, stream)
+            sender = self._senders[stream] = ItemSender(self._loop, writer, codec.items_in, stream)
             sender.traffic = call.traffic
             pump = self._loop.create_task(self._send_items(stream, sender, source))
             future.add_done_callback(lambda _: _stop(pump))
@@ -135,7 +134,7 @@ class ClientStreams:
     # from the server
 
     def _abandon(self, stream: int, problem: RpcError) -> RpcError:
-        """A stream from the server ends early here, as what came is wrong. Returns that as the consumer is told it."""
+        """End a stream from the server early, as an item is wrong. Returns the error for the consumer."""
         code = Code.INTERNAL if problem.code is Code.INVALID_ARGUMENT else problem.code
         error = RpcError(code, problem.message, origin=Origin.CONNECTION, executed=True)
         self._give_up(stream, problem.code, error)
@@ -144,13 +143,14 @@ class ClientStreams:
     def forget(self, stream: int, receiver: ItemReceiver, pump: _Pump | None) -> None:
         """Nobody reads this stream any more; its call may be in progress."""
         self._receivers.pop(stream, None)
-        receiver.traffic = None  # which may have an error, whose traceback has the receiver: a circle
+        # the observers of a call may have its error, whose traceback has the receiver: a reference cycle
+        receiver.traffic = None
         receiver.drop()
         self._give_up(stream, Code.CANCELLED, None)
         _stop(pump)
 
     def forget_soon(self, stream: int, receiver: ItemReceiver, pump: _Pump | None) -> None:
-        """The same from any thread, and in the middle of anything: for the garbage collector."""
+        """The same for the garbage collector, which may run in any thread."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.forget, stream, receiver, pump, context=self._context)
 
@@ -167,7 +167,7 @@ class ClientStreams:
             self._give_up(stream, Code.CANCELLED, problem)
         else:
             if stream in self._calls:
-                self._session.outbox.send(ITEMS, END, 0, stream, 0)
+                self._session.writer.send(ITEMS, END, 0, stream, 0)
         finally:
             sender.traffic = None
             self._senders.pop(stream, None)
@@ -226,7 +226,7 @@ def _source(call: Call, codec: MethodCodec) -> AsyncIterator[Any]:
 
 
 def _stop(pump: _Pump | None) -> None:
-    """Cancel it once: a second time would cut short what the caller's stream does at its end."""
+    """Cancel it once. A second time would interrupt the cleanup of the caller's stream."""
     if pump is not None and not pump.cancelling():
         pump.cancel()
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
+from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from rpcfw import core
 from rpcfw.call import Call
 from rpcfw.codec import Encoded, size_of
 from rpcfw.connection.exchange import ServerExchange
+from rpcfw.core import choice
 from rpcfw.dispatcher import ServedMethod
-from rpcfw.observation import Observation
+from rpcfw.dispatcher.tasks import may_nest
+from rpcfw.observation import Observation, exact_clock
 from rpcfw.observer import CallCounter, Side
 from rpcfw.quick_looks import ServerObservers
 from rpcfw.wire.frames import TICKS_PER_S
@@ -28,9 +30,9 @@ def compiled_requests(connection: ServerConnection, looking: ServerObservers | N
         connection: leaves them to it.
         looking: those who count its calls, if anybody does.
     """
-    if core.compiled is None or hasattr(connection._loop, "start_task"):
+    if choice.compiled is None or hasattr(connection._loop, "start_task") or may_nest():
         return None
-    return core.compiled.Requests(
+    return choice.compiled.Requests(
         connection=connection,
         unusual=_Unusual(connection, looking),
         fallback=connection._request,
@@ -41,7 +43,10 @@ def compiled_requests(connection: ServerConnection, looking: ServerObservers | N
         counts=connection._dispatcher,
         max_streams=connection._max_streams,
         looking=looking,
-        counters=None if looking is None else looking.counters,
+        counters=looking.counters if looking is not None and looking.counts else None,
+        skips_served=None if looking is None else looking.skips_served,
+        max_metadata=connection.session.settings.max_metadata_bytes,
+        clock=exact_clock(connection._loop) if looking is not None and looking.times else None,
     )
 
 
@@ -68,9 +73,21 @@ class _Unusual:
         exchange = ServerExchange(self._connection, entry.codec, stream, deadline=deadline)
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
 
+    def tell(self, call: Call, size: int, context: Context) -> None:
+        """Tell observers that a call begins. This runs in the context of its handler, and `conclude` will, too."""
+        looking = self._looking
+        assert looking is not None
+        exchange, peer = _exchange_of(call), self._connection.session.peer_name
+        exchange.context = context
+        exchange.observation = seen = Observation(
+            call, Side.SERVER, looking.clock(), 0.0, peer, 0, size, observers=looking.told
+        )
+        seen.begin()
+
     def goes_on(self, call: Call, task: Any) -> None:
         """The handler waits for something: from now on its call is among those that may be cancelled."""
-        connection, exchange = self._connection, _exchange_of(call)
+        connection = self._connection
+        exchange: ServerExchange = call.server_context  # type: ignore[assignment]  # of `call_of`
         exchange.task = task
         connection._exchanges[exchange.stream] = exchange
         if call.deadline < connection._deadlines.next_look:
@@ -87,13 +104,21 @@ class _Unusual:
         result: Any,
         body: Encoded | None,
         error: BaseException | None,
-        began: float,
+        begun: tuple[float, int],
     ) -> None:  # six, as the core has them
         """The handler has ended, and more is to be done than to send a small result.
 
-        `body` is the result as it is sent, None where it could not be encoded.
+        `body` is the result as it is sent, None where it could not be encoded. `begun` is when the call began, if
+        somebody wants to know, and the size of its arguments.
         """
         connection, exchange = self._connection, _exchange_of(call)
+        if exchange.context is not None:
+            context, exchange.context = exchange.context, None
+            try:
+                context.run(self.conclude, entry, call, result, body, error, begun)
+            finally:
+                error = None  # as below
+            return
         if exchange.stream not in connection._exchanges:  # it has not waited
             self.goes_on(call, False)
         exchange.task = False
@@ -105,13 +130,15 @@ class _Unusual:
                 body = entry.encoded(result)
             if not exchange.silent:
                 connection.replies.send(exchange, body)
+            if exchange.observation is not None:
+                exchange.observation.reply_bytes = size_of(body)
             if self._looking is not None and counter is not None:
-                self._looking.replied(counter, size_of(body), began)
+                self._looking.replied(counter, size_of(body), begun[0])
         except BaseException as problem:
-            if self._failed(entry, call, problem, counter, began):
+            if self._failed(entry, call, problem, counter, begun):
                 connection._start_task(_raised(problem), loop=connection._loop, name=entry.path)
         finally:
-            error = None  # whose traceback has this frame: a circle
+            error = None  # whose traceback has this frame: a reference cycle
         if exchange.held:
             sending = connection._start_task(
                 self._until_sent(exchange), loop=connection._loop, name=entry.path
@@ -122,20 +149,28 @@ class _Unusual:
             connection._dispatcher.finish(exchange)
 
     def _failed(
-        self, entry: ServedMethod, call: Call, error: BaseException, counter: CallCounter | None, began: float
+        self,
+        entry: ServedMethod,
+        call: Call,
+        error: BaseException,
+        counter: CallCounter | None,
+        begun: tuple[float, int],
     ) -> bool:
-        """Tell the caller, and what counts its calls. Returns whether the error is to be raised further."""
+        """Tell the caller, and who looks at its calls. Returns whether the error is to be raised further."""
         connection, exchange, looking = self._connection, _exchange_of(call), self._looking
-        if looking is None or counter is None:
+        if looking is None or not looking.times:
             return connection._dispatcher.failed(exchange, entry, error)
-        peer = connection.session.peer_name
-        # it learns how the call has failed
-        seen = Observation(call, Side.SERVER, looking.clock(), 0.0, peer, 0, 0, observers=looking.told)
-        exchange.observation = seen
+        seen, (began, size) = exchange.observation, begun
+        if seen is None:  # it learns how the call has failed
+            peer = connection.session.peer_name
+            seen = Observation(call, Side.SERVER, began, 0.0, peer, 0, size, observers=looking.told)
+            exchange.observation = seen
+            if looking.tells_failures:
+                seen.begin()
         is_to_be_raised = connection._dispatcher.failed(exchange, entry, error)
-        if seen.code is not None:
+        if seen.code is not None and counter is not None:
             looking.failed(counter, looking.clock() - began, seen.code, error, refused=seen.refused)
-        del seen  # which has the error, whose traceback has this frame: a circle
+        del seen  # which has the error, whose traceback has this frame: a reference cycle
         return is_to_be_raised
 
     async def _until_sent(self, exchange: ServerExchange) -> None:
@@ -146,7 +181,7 @@ class _Unusual:
 
 
 def _exchange_of(call: Call) -> ServerExchange:
-    exchange = call.exchange
+    exchange = call.server_context
     assert isinstance(exchange, ServerExchange)
     return exchange
 

@@ -6,7 +6,7 @@ from rpcfw.call import Call, enter_call
 from rpcfw.codec import Encoded, size_of
 from rpcfw.connection.compiled_requests import compiled_requests
 from rpcfw.connection.exchange import ServerExchange
-from rpcfw.connection.outbox import COPIED_BYTES
+from rpcfw.connection.frame_writer import COPIED_BYTES
 from rpcfw.connection.server import ServerConnection
 from rpcfw.dispatcher import ServedMethod
 from rpcfw.dispatcher.result_error import result_error
@@ -28,10 +28,10 @@ class CountedConnection(ServerConnection):
     def look(self, looking: ServerObservers) -> None:
         """Have these look at the calls. Once, before the first."""
         self.looking = looking
-        if looking.counts and looking.skip is None:
-            self._quick = compiled_requests(self, looking)
-            if self._quick is not None:
-                self.session.replace_handler(REQUEST, self._quick)
+        if looking.skip is None or looking.skips_served is not None:
+            self._compiled = compiled_requests(self, looking)
+            if self._compiled is not None:
+                self.session.replace_handler(REQUEST, self._compiled)
 
     async def _run(self, exchange: ServerExchange, entry: ServedMethod, call: Call, size: int) -> None:
         """As `ServerConnection._run`, and count it."""
@@ -44,8 +44,9 @@ class CountedConnection(ServerConnection):
                 return await self._dispatcher.run(exchange, entry, call)
         enter_call(call)
         dispatcher = self._dispatcher
-        if counter is not None:
+        if looking.times:
             began = looking.clock()
+        if counter is not None:
             counter.begun += 1
             counter.request_bytes += _of_arguments(call, size) if call.metadata_bytes else size
         if looking.skip is not None:
@@ -54,7 +55,7 @@ class CountedConnection(ServerConnection):
             except Exception:  # it is logged when the observer is told of the call, and fails again
                 skipped = None
             if skipped is None:
-                exchange.observation = self._observed(call, size)
+                exchange.observation = self._observed(call, size, looking.clock())
                 exchange.observation.begin()
         body: Encoded
         try:
@@ -69,7 +70,7 @@ class CountedConnection(ServerConnection):
                 if exchange.silent:
                     pass
                 elif small is not None and exchange.reply_metadata is None:
-                    self.session.outbox.reply(exchange.stream, small)
+                    self.session.writer.reply(exchange.stream, small)
                 else:
                     self.replies.send(exchange, body)
                 if counter is not None:
@@ -78,13 +79,15 @@ class CountedConnection(ServerConnection):
                     exchange.observation.reply_bytes = size_of(body)
             except BaseException as error:
                 seen = exchange.observation
-                if seen is None and counter is not None:  # it learns how the call has failed
-                    exchange.observation = seen = self._observed(call, size)
+                if seen is None and looking.times:  # it learns how the call has failed
+                    exchange.observation = seen = self._observed(call, size, began)
+                    if looking.tells_failures:
+                        seen.begin()
                 is_to_be_raised = dispatcher.failed(exchange, entry, error)
                 if counter is not None and seen is not None and seen.code is not None:
                     took_s = looking.clock() - began
                     looking.failed(counter, took_s, seen.code, error, refused=seen.refused)
-                del seen  # which has the error, whose traceback has this frame: a circle
+                del seen  # which has the error, whose traceback has this frame: a reference cycle
                 if is_to_be_raised:
                     raise
             if exchange.held:
@@ -100,11 +103,11 @@ class CountedConnection(ServerConnection):
                 if not self._exchanges:
                     self._rest()
 
-    def _observed(self, call: Call, size: int) -> Observation:
+    def _observed(self, call: Call, size: int, began: float) -> Observation:
         looking = self.looking
         peer = self.session.peer_name
         size = _of_arguments(call, size)
-        return Observation(call, Side.SERVER, looking.clock(), 0.0, peer, 0, size, observers=looking.told)
+        return Observation(call, Side.SERVER, began, 0.0, peer, 0, size, observers=looking.told)
 
 
 def _of_arguments(call: Call, size: int) -> int:

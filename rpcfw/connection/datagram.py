@@ -1,7 +1,7 @@
-"""Calls over datagrams: one-way calls and heartbeats, each one datagram, with no handshake and no promise.
+"""Calls over datagrams: one-way calls and heartbeats, each in one datagram, without a handshake.
 
-A request names its method instead of numbering it, since nothing was agreed before. Anything that wants a reply is
-refused here with the mend; a lost datagram is a lost call, which is what one-way means.
+A request carries the name of its method, since no numbers were agreed on. A call that wants a reply is refused. A lost
+datagram is a lost call. Whether an endpoint takes datagrams or connections is decided here, for clients and servers.
 """
 
 from __future__ import annotations
@@ -9,15 +9,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
 
-from rpcfw.call import Call, Metadata, pack_metadata, unpack_metadata
+from rpcfw.call import Call
+from rpcfw.connection.channel import Channel
+from rpcfw.connection.connector import Shared
 from rpcfw.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, ProtocolError, RpcError
+from rpcfw.metadata import Metadata, pack_metadata, unpack_metadata
 from rpcfw.method_codec import codec_of
-from rpcfw.transport import DatagramLink, DatagramListener, DatagramTransport
+from rpcfw.transport import DatagramLink, DatagramListener, DatagramTransport, Transport
 from rpcfw.wire.frames import (
     BY_NAME,
     END,
@@ -39,13 +42,32 @@ from rpcfw.wire.frames import (
 logger = logging.getLogger("rpcfw")
 
 
+SCHEME: Final = "udp"
+
+
+def has_transport(endpoint: Endpoint, transports: Mapping[str, Transport]) -> bool:
+    """Whether an endpoint can be used with these transports. Datagrams need none of them."""
+    return endpoint.scheme in transports or endpoint.scheme == SCHEME
+
+
+def channel_to(
+    endpoint: Endpoint,
+    transports: Mapping[str, Transport],
+    shared: Shared,
+    on_change: Callable[[], None] | None = None,
+) -> Channel | DatagramChannel:
+    """A client's channel to an endpoint that `has_transport`; the arguments are those of `Channel`."""
+    transport = transports.get(endpoint.scheme)
+    return DatagramChannel(endpoint) if transport is None else Channel(endpoint, transport, shared, on_change)
+
+
 class DatagramChannel:
     """The client's end: a node for one-way calls."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.in_flight = 0
-        self.sole = None  # as a channel has: there are no connections
+        self.sole = None  # a `Channel` without a connection has the same
         self._link: DatagramLink | None = None
         self._receiver = _Pongs()
         self._pings = 0
@@ -59,7 +81,7 @@ class DatagramChannel:
     __call__ = handler
 
     async def ping(self) -> float:
-        """One heartbeat and its answer, in seconds; waits for ever when one is lost, so give it a timeout."""
+        """The round trip of a heartbeat in seconds. Use a timeout: it waits for ever if a datagram is lost."""
         link, loop = await self._opened(), asyncio.get_running_loop()
         self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
         waiter = self._receiver.waiting[number] = loop.create_future()
@@ -121,7 +143,7 @@ class _Pongs(asyncio.DatagramProtocol):
 
 
 class DatagramServer(asyncio.DatagramProtocol):
-    """The server's end: answers heartbeats and has one-way calls run, within the limits of the whole server."""
+    """The server's end: answers heartbeats and runs one-way calls, within the limits of the whole server."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
@@ -176,7 +198,7 @@ class DatagramServer(asyncio.DatagramProtocol):
 
 
 class Datagrams:
-    """The endpoints of a server for datagrams.
+    """The datagram endpoints of a server.
 
     Args:
         dispatcher: runs the calls.
@@ -188,22 +210,22 @@ class Datagrams:
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Where they listen, with the actual ports."""
+        """The endpoints with their actual ports."""
         return tuple(listener.endpoint for listener in self._listening)
 
     async def listen(self, endpoint: Endpoint) -> None:
-        """Listen at one more endpoint."""
+        """Listen at an endpoint."""
         listener = await DatagramTransport().listen(endpoint, lambda: DatagramServer(self._dispatcher))
         self._listening.append(listener)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         for listener in self._listening:
             listener.close()
 
 
 class _Datagram(ServerContext):
-    """A call that came in a datagram: nobody waits for what comes of it."""
+    """A call from a datagram. Its outcome is not sent."""
 
     address: Any
 
@@ -222,5 +244,5 @@ class _Datagram(ServerContext):
         path = method.spec.path if method is not None else "a call"
         if refused:
             logger.debug("%s in a datagram from %s was refused: %s", path, self.peer, error)
-        elif not isinstance(error, RpcError) or error.executed:  # else the log has it already
+        elif not isinstance(error, RpcError) or error.executed:  # otherwise it was logged already
             logger.error("%s failed: %s: %s", path, type(error).__name__, error, exc_info=error)

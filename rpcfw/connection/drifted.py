@@ -1,7 +1,4 @@
-"""The codec of a method for a server of another version: an error says which side does not know the value, and why.
-
-Values are refused where they are read, as ever; what is added here is what the comparison of the two versions found.
-"""
+"""The codec of a method whose server has another version: its errors say which side does not know a value, and why."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server's connections share, and a call in progress on one of them."""
+"""The table of a server's methods, and one call in progress on a connection."""
 
 # pyright: reportGeneralTypeIssues=false
 # (it counts the fields of the base before those of ServerExchange, and msgspec after them, as they are given by name)
@@ -7,24 +7,25 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Awaitable, Mapping, Sequence
+from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from rpcfw import core
-from rpcfw.call import Metadata, pack_metadata
 from rpcfw.codec import MessageError, size_of
 from rpcfw.connection.streams import ItemReceiver, ItemSender
+from rpcfw.core import choice
 from rpcfw.dispatcher import ServedMethod, ServerContext
-from rpcfw.dispatcher.result_error import result_error
+from rpcfw.dispatcher.result_error import no_stream_error, result_error
 from rpcfw.errors import Code, RpcError
+from rpcfw.metadata import Metadata, pack_metadata
 from rpcfw.method_codec import MethodCodec
 from rpcfw.wire.handshake import Hello
 
 if TYPE_CHECKING:
-    from rpcfw.connection.server import ServerConnection
+    from rpcfw.connection.server_requests import ServerRequests
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Table:
+class MethodTable:
     """The methods of a server by number, as the handshake says.
 
     Attributes:
@@ -43,14 +44,14 @@ class Table:
             for number, entry in enumerate(self.entries)
             if entry is not None and entry.is_plain
         )
-        if core.compiled is not None:
+        if choice.compiled is not None:
             self.compiled.extend(map(self._compiled, self.entries))
 
     @staticmethod
     def _compiled(entry: ServedMethod | None) -> Any:
         if entry is None or not entry.is_plain:
             return None
-        return core.compiled.Method(
+        return choice.compiled.Method(
             entry, entry.decode_record, entry.function, entry.handler, entry.encode, entry.spec.path
         )
 
@@ -61,15 +62,17 @@ class ServerExchange(ServerContext, eq=False):
     Attributes:
         stream: its number.
         silent: the client wants no reply any more.
+        context: of its handler, where the compiled core runs that and observers have been told of it.
     """
 
-    connection: ServerConnection
+    connection: ServerRequests
     codec: MethodCodec
     stream: int
     silent: bool = False
     reply_metadata: dict[str, str | bytes] | None = None
     receiver: ItemReceiver | None = None
     sender: ItemSender | None = None
+    context: Context | None = None
 
     @property
     def peer(self) -> str:
@@ -84,7 +87,7 @@ class ServerExchange(ServerContext, eq=False):
     def set_reply_metadata(self, metadata: Metadata) -> None:
         """Send these with the reply."""
         merged = {**(self.reply_metadata or {}), **metadata}
-        size, limit = len(pack_metadata(merged)), self.connection.session.outbox.limits.max_metadata_bytes
+        size, limit = len(pack_metadata(merged)), self.connection.session.writer.limits.max_metadata_bytes
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
@@ -104,6 +107,8 @@ class ServerExchange(ServerContext, eq=False):
         return None
 
     async def _send_items(self, sender: ItemSender, method: ServedMethod, result: Any) -> None:
+        if not hasattr(result, "__aiter__"):
+            raise no_stream_error(method.codec, method.written, result)
         try:
             await sender.send_all(result)
         except MessageError as error:
@@ -123,5 +128,5 @@ class ServerExchange(ServerContext, eq=False):
         """Nothing of the call is left."""
         for end in (self.receiver, self.sender):
             if end is not None:
-                end.traffic = None  # which may have an error, whose traceback has that end: a circle
+                end.traffic = None  # which may have an error, whose traceback has that end: a reference cycle
         self.connection.forget(self)

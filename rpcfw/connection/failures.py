@@ -1,6 +1,6 @@
-"""Exceptions to error replies and back. What a caller is told of a handler's error is decided in `dispatcher`.
+"""Turns exceptions into error replies, and back. What a caller is told of an exception is decided in `dispatcher`.
 
-A declared error travels by its name and fields and arrives as itself.
+A declared error is sent as its name and fields, and raised as itself at the caller.
 """
 
 from __future__ import annotations

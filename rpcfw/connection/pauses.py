@@ -1,6 +1,7 @@
-"""Time-outs that come late: this process did not run for a while, and what it waited for may be there, unread.
+"""Timeouts that expire late, because this process did not run for a while.
 
-So a late time-out is no judgement of the other side. The side that waits reads what there is, or asks once more.
+What it waited for may have arrived meanwhile, unread. So a late timeout says nothing about the other side, and the wait
+is repeated once.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""What all connections of a client, or of a server, share: the memory they may hold, and how they wait."""
+"""What all connections of a client or server share: memory, the read buffer, and how the loop waits."""
 
 from __future__ import annotations
 
 import dataclasses
 
-from rpcfw.connection.spin import Spin
+from rpcfw.connection.busy_poller import BusyPoller
 from rpcfw.connection.write_pacer import WritePacer
-from rpcfw.wire.reader import SCRATCH_BYTES, Budget
+from rpcfw.wire.budget import Budget
+from rpcfw.wire.reader import SCRATCH_BYTES
 
 
 def _scratch() -> memoryview:
@@ -19,14 +20,14 @@ class Resources:
 
     Attributes:
         budget: memory for large messages.
-        spin: looks out for frames a little longer before the loop sleeps.
+        poller: looks out for frames a little longer before the loop sleeps.
         pacer: a client's, says when the calls of its only connection are written.
         scratch: read buffer; one is enough, as each read is handled at once.
         links: how many are open now.
     """
 
     budget: Budget
-    spin: Spin = dataclasses.field(default_factory=lambda: Spin(0))
+    poller: BusyPoller = dataclasses.field(default_factory=lambda: BusyPoller(0))
     pacer: WritePacer | None = None
     scratch: memoryview = dataclasses.field(default_factory=_scratch)
     links: int = 0

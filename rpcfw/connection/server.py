@@ -1,70 +1,36 @@
-"""The server's end of a connection: requests become tasks, their outcomes become replies.
+"""The server's end of a connection: the handshake, a client that is refused or asked to leave, and a link that is lost.
 
-It refuses what is over a limit before any work is done, cancels a handler when its caller gives up or its deadline
-passes, and counts handlers until they have really ended, not until their stream was reset (the HTTP/2 rapid reset).
+Its calls are run by `server_requests`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import math
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
-from msgspec.structs import astuple
-
-from rpcfw.call import Call, enter_call, unpack_metadata
-from rpcfw.codec import Encoded, size_of
+from rpcfw.call import Call, enter_call
+from rpcfw.codec import size_of
 from rpcfw.connection.compiled_requests import compiled_requests
-from rpcfw.connection.exchange import ServerExchange, Table
-from rpcfw.connection.outbox import COPIED_BYTES
+from rpcfw.connection.exchange import MethodTable, ServerExchange
+from rpcfw.connection.frame_writer import COPIED_BYTES
 from rpcfw.connection.resources import Resources
-from rpcfw.connection.server_replies import ReplySender
-from rpcfw.connection.server_streams import ServerStreams
+from rpcfw.connection.server_requests import ServerRequests
 from rpcfw.connection.session import Session
-from rpcfw.connection.streams import HELD_BYTES
-from rpcfw.core.plain import PLAIN_REPLY, pack_reply
-from rpcfw.deadlines import Deadlines
 from rpcfw.dispatcher import Dispatcher, ServedMethod
-from rpcfw.dispatcher.dispatcher import STARTS_AT_ONCE, task_starter
 from rpcfw.dispatcher.result_error import result_error
-from rpcfw.errors import Code, ProtocolError, RpcError
-from rpcfw.method_codec import MethodCodec, codec_of
+from rpcfw.errors import Code, ProtocolError
 from rpcfw.observation import Observation
 from rpcfw.observer import Side
-from rpcfw.reflection import DESCRIBE
-from rpcfw.wire.frames import (
-    BY_NAME,
-    END,
-    END_METADATA,
-    ERROR,
-    METADATA,
-    METADATA_HEAD_BYTES,
-    METHOD_NAME,
-    ONEWAY,
-    PARTED,
-    REFUSED,
-    REPLY,
-    RESET,
-    TICKS_PER_S,
-    UNALLOCATED,
-    UNKEPT,
-    pack_error,
-    split_metadata,
-)
-from rpcfw.wire.handshake import Hello, Settings
+from rpcfw.wire.frames import METADATA_HEAD_BYTES
+from rpcfw.wire.handshake import ConnectionLimits, Hello
 
 logger = logging.getLogger("rpcfw")
 
-_FOREVER = math.inf
-_KNOWN_METADATA_BYTES = 256
-"""A connection remembers the last metadata, up to so many bytes: mostly the next call has the same."""
 _MAX_HELLO_BYTES = 4096
 """A client's HELLO says seven numbers; a stranger gets no more memory than that needs."""
 
 
-class ServerConnection:
+class ServerConnection(ServerRequests):
     """One client's connection.
 
     Args:
@@ -77,44 +43,29 @@ class ServerConnection:
     def __init__(
         self,
         resources: Resources,
-        settings: Settings,
-        table: Table,
+        settings: ConnectionLimits,
+        table: MethodTable,
         dispatcher: Dispatcher,
         *,
         on_open: Callable[[ServerConnection], None],
         on_closed: Callable[[ServerConnection], None],
     ) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._start_task = task_starter(self._loop)
-        self._table = table
-        self._entries = table.entries
-        self._plain = table.plain
-        self._dispatcher = dispatcher
-        self._on_closed = on_closed
-        self._exchanges: dict[int, ServerExchange] = {}
-        self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
-        self.greeted = False
-        self._sent_away = False
-        self._rested_at = self._loop.time()
-        self.session = Session(
+        session = Session(
             resources,
             settings,
             max_hello_bytes=_MAX_HELLO_BYTES,
             on_open=lambda: on_open(self),
             on_lost=self._lost,
         )
-        self._metadata = b""  # the last that came
-        self._head = b""  # how a body with it begins; empty before the first
-        self._max_streams = settings.max_streams
-        self._silent = 0  # handlers of calls that want no reply
-        self._streams = ServerStreams(self.session, self._exchanges)
-        self.replies = ReplySender(self.session, dispatcher)
+        super().__init__(session, table, dispatcher, lambda: on_closed(self))
+        self.greeted = False
+        self._sent_away = False
         unexpected = self._unexpected
-        self._quick = compiled_requests(self) if type(self) is ServerConnection else None
-        self.session.handle(
+        self._compiled = compiled_requests(self) if type(self) is ServerConnection else None
+        session.handle(
             [
                 self._hello,
-                self._quick or self._request,
+                self._compiled or self._request,
                 unexpected,
                 self._streams.take_items,
                 self._streams.take_credit,
@@ -125,38 +76,6 @@ class ServerConnection:
                 unexpected,
             ]
         )
-
-    @property
-    def running(self) -> int:
-        """Handlers of this connection that have not ended."""
-        return len(self._exchanges)
-
-    @property
-    def idle_since(self) -> float:
-        """When the last call ended; while one runs that says nothing."""
-        quick = self._quick.last if self._quick is not None else None
-        return self._rested_at if quick is None else max(quick, self._rested_at)
-
-    def expect_late(self) -> None:
-        """Nothing has come for a while: what comes next may have been held up on the way.
-
-        The word that a caller has given up is right behind its call then. Handlers begin a turn of the loop later, and
-        those of such calls not at all.
-        """
-        self._start_task = self._start_later
-        if self._quick is not None:
-            self._quick.paused = True
-
-    def _start_later(
-        self, run: Coroutine[Any, Any, None], *, loop: asyncio.AbstractEventLoop, name: str
-    ) -> asyncio.Task[None]:
-        loop.call_soon(self._start_at_once)
-        return loop.create_task(run, name=name)
-
-    def _start_at_once(self) -> None:
-        self._start_task = task_starter(self._loop)
-        if self._quick is not None:
-            self._quick.paused = False
 
     def refuse(self, reason: str) -> None:
         """Take no calls from this client at all."""
@@ -181,143 +100,10 @@ class ServerConnection:
         if self.greeted:
             raise ProtocolError("a second HELLO came")
         self.greeted = True
-        self.session.outbox.limits = Hello.unpack(body).settings
+        self.session.writer.limits = Hello.unpack(body).settings
         self.session.link.write(self._table.hello.pack())
         if self._dispatcher.draining:
             self.send_away("the server is shutting down")
-
-    def _request(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        exchanges, load, size = self._exchanges, self._dispatcher, len(body)
-        if stream in exchanges:
-            raise ProtocolError(f"stream {stream} is in use; stream ids only go up")
-        entry, metadata = self._plain.get(method), None
-        if (
-            entry is not None
-            and load.running < load.max_running
-            and len(exchanges) < self._max_streams
-            and size < HELD_BYTES
-        ):
-            if flags == END:
-                metadata = b""
-            elif flags == END_METADATA:
-                head = self._head
-                if head and type(body) is bytes and body.startswith(head):
-                    metadata, body = self._metadata, body[len(head) :]
-        if metadata is None or entry is None:
-            opened = self._open_unusual(flags, method, stream, extra, body)
-            if opened is None:
-                return
-            exchange, entry, call = opened
-            deadline, run = call.deadline, load.run(exchange, entry, call)
-        else:
-            decode = entry.decode_record
-            try:
-                arguments = astuple(decode(body))
-            except Exception as error:
-                self._refuse(flags, stream, self._misfit(entry.codec, error, body), entry, metadata)
-                return
-            deadline = self.session.heard_at + extra / TICKS_PER_S if extra else _FOREVER
-            exchange = ServerExchange(self, entry.codec, stream, deadline=deadline)
-            call = Call(entry.spec, arguments, deadline, metadata, None, exchange)
-            run = self._run(exchange, entry, call, size)
-        exchanges[stream] = exchange
-        load.running += 1
-        if deadline < self._deadlines.next_look:
-            self._deadlines.watch(deadline)
-        start = self._start_task
-        task = start(run, loop=self._loop, name=entry.path)
-        if exchange.task is not None:  # else it has ended already
-            exchange.task = task
-        if self._quick is not None and not STARTS_AT_ONCE and not self._quick.paused:
-            self._quick.paused = (
-                True  # for this turn, in which that handler has not begun: calls keep their order
-            )
-            self._loop.call_soon(self._start_at_once)
-
-    def _open_unusual(
-        self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
-    ) -> tuple[ServerExchange, ServedMethod, Call] | None:
-        """Open any other call: with other metadata, streams or large arguments, by name, one-way, or over a limit.
-
-        None when it is refused.
-        """
-        dispatcher, metadata, exchange, name = self._dispatcher, b"", None, ""
-        entry = self._entries[method] if method < len(self._entries) else None
-        try:
-            if flags & UNKEPT:
-                raise self._out_of_memory() if body == UNALLOCATED else dispatcher.no_memory()
-            if flags & METADATA:
-                whole = body
-                metadata, body = split_metadata(body, self.session.settings.max_metadata_bytes)
-                if len(metadata) <= _KNOWN_METADATA_BYTES:
-                    self._metadata, self._head = metadata, bytes(whole[: len(whole) - len(body)])
-            if entry is None:
-                name = _name_of(method, metadata)
-                entry = dispatcher.methods.get(name)
-            if entry is None:
-                raise RpcError(Code.UNIMPLEMENTED, f"there is no method {name!r} here", executed=False)
-            if dispatcher.running >= dispatcher.max_running:
-                raise dispatcher.overload()
-            if self._is_full(flags):
-                raise self._too_many()
-            codec = entry.codec
-            deadline = self.session.heard_at + extra / TICKS_PER_S if extra else _FOREVER
-            exchange = ServerExchange(self, codec, stream, deadline=deadline)
-            if len(body) >= HELD_BYTES:
-                dispatcher.hold(exchange, len(body))
-            try:
-                if flags & PARTED:
-                    arguments = codec.arguments.decode_parts(self.session.head, memoryview(body))
-                else:
-                    arguments = codec.arguments.decode(body)
-            except MemoryError:
-                raise self._out_of_memory() from None
-            except Exception as error:
-                raise self._misfit(codec, error, self.session.head + body) from None
-        except RpcError as error:
-            if exchange is not None and exchange.held:
-                dispatcher.budget.give(exchange.held)
-            self._refuse(flags, stream, error, name if entry is None else entry, metadata)
-            return None
-        if not codec.is_unary:
-            arguments = self._streams.open(exchange, stream, flags, arguments)
-        call = Call(codec.spec, arguments, deadline, metadata, None, exchange)
-        if dispatcher.observers:
-            exchange.request_bytes = len(body) + (len(self.session.head) if flags & PARTED else 0)
-            dispatcher.observe(exchange, call)
-            for end in (exchange.receiver, exchange.sender):
-                if end is not None:
-                    end.traffic = exchange.observation
-        if flags & ONEWAY:
-            self._silence(exchange)
-        return exchange, entry, call
-
-    def _refuse(
-        self, flags: int, stream: int, error: RpcError, asked: ServedMethod | str, metadata: bytes
-    ) -> None:
-        """Refuse a request for a method, or for the name of none."""
-        if flags & ONEWAY:
-            is_known = not isinstance(asked, str)
-            path = asked if isinstance(asked, str) else asked.codec.path
-            self._dispatcher.refuse(path, self.session.peer_name, error, known=is_known)
-            return
-
-        def send(error: RpcError) -> None:
-            if not self.session.closed:
-                self.session.outbox.send(REPLY, END | ERROR | REFUSED, 0, stream, 0, pack_error(error))
-
-        context = ServerExchange(self, codec_of(DESCRIBE), stream)
-        self._dispatcher.explain(context, asked, metadata, error, send)
-
-    def _reset(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        exchange = self._exchanges.get(stream)
-        if exchange is not None and exchange.sender is not None:
-            exchange.sender.stop()
-        if self.session.outbox.drop(stream):
-            self.session.outbox.send(RESET, 0, 0, stream, int(Code.CANCELLED))
-        if exchange is not None:
-            self._silence(exchange)
-            self._cancel(exchange)
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         reason = bytes(body[:1000]).decode(errors="replace")
@@ -326,153 +112,21 @@ class ServerConnection:
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         raise ProtocolError("a client may not send this frame")
 
-    # a request's way to its handler
-
-    def _silence(self, exchange: ServerExchange) -> None:
-        """The client wants no reply, or no longer."""
-        self._silent += not exchange.silent
-        exchange.silent = True
-
-    def _is_full(self, flags: int) -> bool:
-        """Whether the client has as many calls in progress as it may when another one comes, with these flags.
-
-        It does not count those that want no reply, since it cannot know when their handlers end. So up to the same
-        number of them may run besides.
-        """
-        most, silent = self._max_streams, self._silent
-        return len(self._exchanges) - min(silent, most) >= most or (bool(flags & ONEWAY) and silent >= most)
-
-    def _too_many(self) -> RpcError:
-        what = f"{self.session.settings.max_streams:,} calls are open on this connection, which is its limit"
-        return RpcError(Code.RESOURCE_EXHAUSTED, f"{what}; try again later or another server", executed=False)
-
-    def _out_of_memory(self) -> RpcError:
-        error = RpcError(
-            Code.RESOURCE_EXHAUSTED,
-            "the system has no memory for a message of this size; try again later or another server",
-            executed=False,
-        )
-        logger.warning("refused a call of %s: %s", self.session.peer_name, error.message)
-        return error
-
-    @staticmethod
-    def _misfit(codec: MethodCodec, error: Exception, body: bytes | memoryview) -> RpcError:
-        problem = codec.arguments.decoding_error(error, body)
-        return RpcError(Code.INVALID_ARGUMENT, f"{codec.path}: {problem}", executed=False)
-
-    async def _run(self, exchange: ServerExchange, entry: ServedMethod, call: Call, size: int) -> None:
-        """A plain call's task: as `Dispatcher.run`, in fewer instructions. `size` is that of the body that came."""
-        enter_call(call)
-        try:
-            function = entry.function
-            result = await (function(*call.arguments) if function is not None else entry.handler(call))
-            try:
-                encode = entry.encode
-                body = encode(result)
-            except Exception as error:
-                raise result_error(entry.codec, entry.written, error, result) from None
-        except BaseException as error:
-            if await self._end_failed(exchange, entry, error):
-                raise
-            return
-        if (
-            type(body) is not bytes
-            or len(body) >= COPIED_BYTES
-            or exchange.reply_metadata is not None
-            or exchange.silent
-        ):
-            await self._end_unusual(exchange, entry, body)
-            return
-        try:
-            # as `Outbox.reply`, without the call
-            outbox = self.session.outbox
-            queue = outbox.queue
-            queue.append(pack_reply(len(body), PLAIN_REPLY, exchange.stream))
-            queue.append(body)
-            if len(queue) >= outbox.batch:
-                outbox.flush()
-            elif not outbox.scheduled:
-                outbox.schedule()
-        finally:  # as `Dispatcher.finish`, in fewer instructions
-            dispatcher = self._dispatcher
-            exchange.task = None
-            dispatcher.running -= 1
-            dispatcher.served += 1
-            del self._exchanges[exchange.stream]
-            if not self._exchanges:
-                self._rest()
-
-    async def _end_failed(self, exchange: ServerExchange, entry: ServedMethod, error: BaseException) -> bool:
-        """A plain call has no result: tell its caller. Returns whether the error is to be raised further."""
-        try:
-            is_to_be_raised = self._dispatcher.failed(exchange, entry, error)
-            if exchange.held and not is_to_be_raised:
-                await self.replies.until_sent(exchange)
-            return is_to_be_raised
-        finally:
-            self._dispatcher.finish(exchange)
-
-    async def _end_unusual(self, exchange: ServerExchange, entry: ServedMethod, body: Encoded) -> None:
-        """A plain call has a result that is large, has metadata with it, or is not wanted any more."""
-        try:
-            if not exchange.silent:
-                self.replies.send(exchange, body)
-        except BaseException as error:
-            if await self._end_failed(exchange, entry, error):
-                raise
-            return
-        try:
-            if exchange.held:
-                await self.replies.until_sent(exchange)
-        finally:
-            self._dispatcher.finish(exchange)
-
-    def forget(self, exchange: ServerExchange) -> None:
-        """A call has ended, and its handler."""
-        del self._exchanges[exchange.stream]
-        if exchange.silent:
-            self._silent -= 1
-        if exchange.receiver is not None:
-            exchange.receiver.drop()
-        if not self._exchanges:
-            self._rest()
-
-    def _rest(self) -> None:
-        """No handler runs any more."""
-        self._rested_at = self._loop.time()
-        if self.session.closed:
-            self._end()
-
-    # ends
-
-    def _cancel(self, exchange: ServerExchange, *, insist: bool = False) -> None:
-        self._dispatcher.cancel(exchange, insist=insist)
-
-    def _end(self) -> None:
-        self._deadlines.close()
-        self._on_closed(self)
-
     def _lost(self, reason: str, error: BaseException | None) -> None:
         for exchange in list(self._exchanges.values()):
             self._silence(exchange)
             exchange.orphaned = True
-            if not exchange.codec.spec.oneway:  # nobody waits for those, here or elsewhere: they go on
+            if not exchange.codec.spec.oneway:  # nobody waits for the result of those, so they go on
                 self._cancel(exchange)
         if not self._exchanges:
             self._end()
 
-    def _deadlines_of_calls(self) -> list[tuple[int, float]]:
-        return [(s, exchange.deadline) for s, exchange in self._exchanges.items() if not exchange.cancelled]
-
-    def _expire(self, stream: int) -> None:
-        self._cancel(self._exchanges[stream])
-
 
 class ObservedConnection(ServerConnection):
-    """A connection to a server whose calls are looked at: the dispatcher runs the plain ones as well."""
+    """A connection to a server with observers."""
 
     async def _run(self, exchange: ServerExchange, entry: ServedMethod, call: Call, size: int) -> None:
-        """As `ServerConnection._run`, for observers as well."""
+        """As `ServerRequests._run`, for observers as well."""
         enter_call(call)
         if call.metadata_bytes:
             size -= len(call.metadata_bytes) + METADATA_HEAD_BYTES
@@ -493,7 +147,7 @@ class ObservedConnection(ServerConnection):
                 if type(body) is bytes and len(body) < COPIED_BYTES and exchange.reply_metadata is None:
                     seen.reply_bytes = len(body)
                     if not exchange.silent:
-                        self.session.outbox.reply(exchange.stream, body)
+                        self.session.writer.reply(exchange.stream, body)
                 else:
                     seen.reply_bytes = size_of(body)
                     if not exchange.silent:
@@ -504,10 +158,5 @@ class ObservedConnection(ServerConnection):
             if exchange.held:
                 await self.replies.until_sent(exchange)
         finally:
-            del seen  # which may have an error, whose traceback has this frame: a circle
+            del seen  # which may have an error, whose traceback has this frame: a reference cycle
             dispatcher.finish(exchange)
-
-
-def _name_of(method: int, metadata: bytes) -> str:
-    """The method of a request that numbers none, or none that there is."""
-    return str(unpack_metadata(metadata).get(METHOD_NAME, "")) if method == BY_NAME else f"number {method}"

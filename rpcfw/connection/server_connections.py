@@ -1,4 +1,4 @@
-"""The clients of a server over streams of bytes: let in, looked after, asked to go, cut off."""
+"""The connections of a server's clients: accepted, checked about once a second, asked to leave, and closed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from rpcfw.connection.counted import CountedConnection
-from rpcfw.connection.exchange import Table
+from rpcfw.connection.exchange import MethodTable
 from rpcfw.connection.resources import Resources
 from rpcfw.connection.server import ObservedConnection, ServerConnection
 from rpcfw.connection.server_limits import Limits
@@ -23,7 +23,7 @@ logger = logging.getLogger("rpcfw")
 _LEAVING_S = 5.0
 """How long a client that was asked to go, and has no call in progress, may take to close its connection."""
 _SILENCE_S = 1.0
-"""What comes from a client that was silent for so long may have been held up on the way."""
+"""What comes from a client after this much silence may have been held up on the way."""
 _WARNING_INTERVAL_S = 60.0
 
 
@@ -46,7 +46,7 @@ class ServerConnections:
         self,
         limits: Limits,
         resources: Resources,
-        table: Table,
+        table: MethodTable,
         dispatcher: Dispatcher,
         report_load: Callable[[], dict[str, Any]],
     ) -> None:

@@ -1,16 +1,19 @@
-"""What a server takes upon itself, as its users say it."""
+"""The limits of a server."""
 
 from __future__ import annotations
 
 import dataclasses
+from typing import TYPE_CHECKING
 
-from rpcfw.connection.spin import DEFAULT_TURNS
-from rpcfw.wire.handshake import Settings
+from rpcfw.argument_aliases import older_names
+from rpcfw.connection.busy_poller import DEFAULT_TURNS
+from rpcfw.wire.handshake import ConnectionLimits
 
 
+@older_names(spin_turns="busy_poll_turns")
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
-    """What a server takes upon itself; beyond it, it refuses with a reason. Times in seconds, None for never.
+    """The limits of a server. What is over one is refused, with the reason. Times in seconds, None for never.
 
     Attributes:
         max_connections: clients connected at a time; fewer where the process may not open as many files (ulimit -n).
@@ -19,15 +22,15 @@ class Limits:
         threads: for methods that block (``offload="thread"``).
         processes: for methods that compute (``offload="process"``).
         handshake_timeout_s: a connection that has not said HELLO by then is closed.
-        stall_s: a connection whose large message comes to a stand for this long is closed.
+        stall_s: a connection is closed when a large message on it has stalled for this long.
         keepalive_s: a silent client is pinged after this time,
         keepalive_timeout_s: and given up when the ping stays unanswered this long.
         min_ping_interval_s: a client that pings more often is sent away.
         idle_s: a connection without calls is closed after this time.
         max_age_s: a connection is asked to reconnect at this age, so that load spreads after a deployment.
         block_threshold_s: a loop turn longer than this is reported with the method and the stack.
-        spin_turns: how many turns of the loop the next call is looked out for before the loop sleeps, where that pays;
-            a turn takes some 1.5 microseconds. 0: sleep at once.
+        busy_poll_turns: how many turns of the loop the next call is looked out for before the loop sleeps, where that
+            pays; a turn takes some 1.5 microseconds. 0: sleep at once.
         connection: limits of each connection: frames, messages, metadata, calls, stream windows.
     """
 
@@ -44,5 +47,9 @@ class Limits:
     idle_s: float | None = 600.0
     max_age_s: float | None = None
     block_threshold_s: float | None = 0.5
-    spin_turns: int = DEFAULT_TURNS
-    connection: Settings = dataclasses.field(default_factory=Settings)
+    busy_poll_turns: int = DEFAULT_TURNS
+    connection: ConnectionLimits = dataclasses.field(default_factory=ConnectionLimits)
+
+    if TYPE_CHECKING:  # by their older names, see `older_names`
+        _: dataclasses.KW_ONLY
+        spin_turns: int = DEFAULT_TURNS

@@ -1,13 +1,12 @@
-"""Replies that are more than a small plain result: large ones, metadata, errors, and those given up half sent.
+"""Replies other than small plain results: large ones, errors, those with metadata, and those given up half sent.
 
-A small plain result the connection sends itself, without a step aside.
+Small plain results are sent by `server_requests`.
 """
 
 from __future__ import annotations
 
 import asyncio
 
-from rpcfw.call import Metadata, pack_metadata
 from rpcfw.codec import Encoded, size_of
 from rpcfw.connection.exchange import ServerExchange
 from rpcfw.connection.failures import pack_told
@@ -15,11 +14,12 @@ from rpcfw.connection.session import Session
 from rpcfw.connection.streams import HELD_BYTES
 from rpcfw.dispatcher import Dispatcher
 from rpcfw.errors import Code, RpcError
+from rpcfw.metadata import Metadata, pack_metadata
 from rpcfw.wire.frames import END, ERROR, METADATA, REFUSED, REPLY, RESET, pack_error, with_metadata
 
 
 class ReplySender:
-    """Sends what comes of a server's calls, where the plain road does not do.
+    """Sends the outcomes of a server's calls, other than small plain results.
 
     Args:
         session: carries the frames.
@@ -34,13 +34,13 @@ class ReplySender:
     def send(self, exchange: ServerExchange, body: Encoded) -> None:
         """Send a result. Raises RpcError when it is too large, or no memory is left for it."""
         if type(body) is bytes and len(body) < HELD_BYTES and exchange.reply_metadata is None:
-            self._session.outbox.send(REPLY, END, 0, exchange.stream, 0, body)
+            self._session.writer.send(REPLY, END, 0, exchange.stream, 0, body)
             return
-        flags, outbox = END, self._session.outbox
+        flags, writer = END, self._session.writer
         if exchange.reply_metadata:
             flags, head = flags | METADATA, _metadata_head(exchange.reply_metadata)
             body = head + body if isinstance(body, bytes) else [head, *body]
-        size, limit = size_of(body), outbox.limits.max_message_bytes
+        size, limit = size_of(body), writer.limits.max_message_bytes
         if size > limit:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
@@ -51,7 +51,7 @@ class ReplySender:
         exchange.held = 0
         if size >= HELD_BYTES:
             self._dispatcher.hold(exchange, size)
-        outbox.send(REPLY, flags, 0, exchange.stream, 0, body)
+        writer.send(REPLY, flags, 0, exchange.stream, 0, body)
 
     def send_failure(self, exchange: ServerExchange, error: Exception, *, refused: bool) -> None:
         """Tell the client why its call has failed.
@@ -61,15 +61,16 @@ class ReplySender:
             error: what it is told.
             refused: the handler was never reached: the call may be made again.
         """
-        path, stream, outbox = exchange.codec.path, exchange.stream, self._session.outbox
+        path, stream, writer = exchange.codec.path, exchange.stream, self._session.writer
         if exchange.silent:
             return
         body = pack_told(exchange.codec, error)
-        if outbox.drop(stream):  # amid a large item, whose rest a REPLY would be taken for
+        # in the middle of a large item; the client would take a REPLY for the rest of it
+        if writer.drop(stream):
             code = Code.DEADLINE_EXCEEDED if self._loop.time() >= exchange.deadline else Code.CANCELLED
-            outbox.send(RESET, 0, 0, stream, int(code), b"the handler was cancelled while it sent an item")
+            writer.send(RESET, 0, 0, stream, int(code), b"the handler was cancelled while it sent an item")
             return
-        flags, limit = END | ERROR | (REFUSED if refused else 0), outbox.limits.max_message_bytes
+        flags, limit = END | ERROR | (REFUSED if refused else 0), writer.limits.max_message_bytes
         if exchange.reply_metadata and len(body) <= limit:
             flags, body = flags | METADATA, _metadata_head(exchange.reply_metadata) + body
         if len(body) > limit:
@@ -78,21 +79,21 @@ class ReplySender:
                 f"{path}: an error of {len(body):,} bytes is over the {limit:,} that the client accepts",
             )
             body = pack_error(RpcError(Code.RESOURCE_EXHAUSTED, message))
-        outbox.send(REPLY, flags, 0, stream, 0, body)
+        writer.send(REPLY, flags, 0, stream, 0, body)
 
     async def until_sent(self, exchange: ServerExchange) -> None:
         """A large reply counts, with its memory, until it is out or given up."""
-        outbox, stream = self._session.outbox, exchange.stream
+        writer, stream = self._session.writer, exchange.stream
         try:
-            if outbox.is_sending(stream):
-                await outbox.sent(stream)
+            if writer.is_sending(stream):
+                await writer.sent(stream)
             else:
-                await outbox.ready()
+                await writer.ready()
         except asyncio.CancelledError:
-            if outbox.is_sending(stream):  # else it would go on to lie there, and count no more
-                outbox.drop(stream)
+            if writer.is_sending(stream):  # else it would stay there without being counted
+                writer.drop(stream)
                 code = Code.DEADLINE_EXCEEDED if self._loop.time() >= exchange.deadline else Code.CANCELLED
-                outbox.send(RESET, 0, 0, stream, int(code), b"the reply could not be sent in time")
+                writer.send(RESET, 0, 0, stream, int(code), b"the reply could not be sent in time")
             raise
 
 

@@ -1,6 +1,6 @@
-"""The streams of a server's calls: opened with the request, then fed with the client's items and credit.
+"""The streams of a server's calls: opened with the request, and fed with the client's items and credit.
 
-An end by itself is in `streams`; it belongs to its call's `ServerExchange` and ends with that.
+One end of a stream is in `streams`. It belongs to the `ServerExchange` of its call, and ends with that.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ class ServerStreams:
             flags: of its REQUEST.
             arguments: as decoded from it.
         """
-        codec, outbox = exchange.codec, self._session.outbox
+        codec, writer = exchange.codec, self._session.writer
         if codec.items_out is not None:
-            exchange.sender = ItemSender(self._loop, outbox, codec.items_out, stream)
+            exchange.sender = ItemSender(self._loop, writer, codec.items_out, stream)
         if codec.items_in is None:
             return arguments
         exchange.receiver = receiver = ItemReceiver(
@@ -49,7 +49,7 @@ class ServerStreams:
             codec.path,
             self._session.settings.window_bytes,
             self._session.budget,
-            lambda credit: outbox.send(CREDIT, 0, 0, stream, credit),
+            lambda credit: writer.send(CREDIT, 0, 0, stream, credit),
             lambda _: None,
         )
         if flags & END:

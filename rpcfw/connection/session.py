@@ -1,6 +1,6 @@
-"""What both ends of a connection do alike: read frames, answer pings, notice a dead peer, end with a reason.
+"""What both ends of a connection have in common: they read frames, answer pings, notice a dead peer, and close.
 
-The session knows no calls. It hands each frame to the handler of its type, given by the side that owns it.
+A session knows no calls. It gives each frame to the handler of its type, which the owner sets.
 """
 
 from __future__ import annotations
@@ -13,23 +13,24 @@ from typing import Any
 
 import msgpack
 
-from rpcfw.connection.outbox import Outbox
+from rpcfw.connection.busy_poller import BusyPoller
+from rpcfw.connection.frame_writer import FrameWriter
 from rpcfw.connection.resources import Resources
-from rpcfw.connection.spin import Spin
+from rpcfw.core import Receiver
 from rpcfw.core.plain import OnFrame
 from rpcfw.errors import Code, ProtocolError
 from rpcfw.transport import Link, broken, peer_subject
 from rpcfw.wire.frames import GOAWAY, HEADER_BYTES, PING, PONG
-from rpcfw.wire.handshake import Settings
+from rpcfw.wire.handshake import ConnectionLimits
 from rpcfw.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw.wire.reader import FrameReader
 
 logger = logging.getLogger("rpcfw")
 
 PING_S = "ping_s"
-"""In the load that a peer sends with a PONG: it bears one ping in so many seconds."""
+"""In the load that a peer sends with a PONG: the shortest interval between pings that it permits."""
 MAX_PING_S = 60.0
-"""Nobody is believed who wants fewer pings: a dead link would not be noticed."""
+"""The longest interval that a peer may ask for. With a longer one, a dead link would not be noticed."""
 _WRITE_HIGH_BYTES = 256 * 1024
 _LINGER_S = 5.0
 """How long a closed link may take to deliver what was written before."""
@@ -47,7 +48,7 @@ def _name_of(link: Link) -> str:
     return f"{address} ({subject})" if subject else address
 
 
-class Session(asyncio.BufferedProtocol):
+class Session(Receiver, asyncio.BufferedProtocol):
     """One end of a connection, made before its link exists and told about it by the loop.
 
     Args:
@@ -58,21 +59,24 @@ class Session(asyncio.BufferedProtocol):
         on_lost: called once at the end with the reason, a sentence, and what broke the link, if anything did.
         on_congestion: called when the link takes no more for now.
 
-    Attributes:
-        heard_at: when the peer last said anything, by the loop's clock.
     """
 
-    # its attributes are read for every call, and are too many for Python to have them at hand otherwise
-    __slots__ = ("_frame_bytes", "_gone", "_handlers", "_lingering", "_liveness", "_loop", "_on_congestion",
-                 "_on_lost", "_on_open", "_ping_guard", "_pings", "_progress", "_progress_at", "_reader",
-                 "_reason", "_resources", "_spin", "_timer", "_until_gone", "_waiting_pongs",
-                 "_waits_for_reader", "budget", "closed", "heard_at", "link", "load", "on_pong", "outbox",
-                 "peer_certificate", "peer_load", "peer_name", "settings")  # fmt: skip
+    # they are read for every call, and Python is slower with this number of attributes in a dict
+    __slots__ = ("_gone", "_lingering", "_liveness", "_on_congestion", "_on_lost", "_on_open", "_ping_guard", "_pings",
+                 "_progress", "_progress_at", "_reason", "_timer", "_until_gone", "_waiting_pongs",
+                 "_waits_for_reader", "budget", "link", "load", "on_pong", "peer_certificate", "peer_load",
+                 "peer_name", "settings")  # fmt: skip
+
+    writer: FrameWriter
+    _reader: FrameReader
+    _resources: Resources
+    _poller: BusyPoller
+    _loop: asyncio.AbstractEventLoop
 
     def __init__(
         self,
         resources: Resources,
-        settings: Settings,
+        settings: ConnectionLimits,
         *,
         max_hello_bytes: int | None = None,
         on_open: Callable[[], None],
@@ -92,13 +96,13 @@ class Session(asyncio.BufferedProtocol):
         self.settings = settings
         self.budget = resources.budget
         self._resources = resources
-        self._spin = resources.spin
+        self._poller = resources.poller
         self._on_open = on_open
         self._on_lost = on_lost
         self._on_congestion = on_congestion
         self._handlers: list[OnFrame] = []
         self.heard_at = self._loop.time()
-        self._frame_bytes = HEADER_BYTES  # as the last read brought them: tells how many the next one brings
+        self._frame_bytes = HEADER_BYTES
         self._progress = 0
         self._progress_at = 0.0
         self._waits_for_reader = False
@@ -107,9 +111,8 @@ class Session(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._lingering: asyncio.TimerHandle | None = None
         self._gone = False
-        self._until_gone: asyncio.Event | None = (
-            None  # made for the first that waits: it is large, and few do
-        )
+        # made only when needed, as it is large and few connections need it
+        self._until_gone: asyncio.Event | None = None
         self._pings = 0
         self._waiting_pongs: dict[int, asyncio.Future[float]] = {}
         self._reason: str | None = None
@@ -119,11 +122,10 @@ class Session(asyncio.BufferedProtocol):
         self.link: Link
         self.peer_name = ""
         self.peer_certificate: dict[str, Any] = {}
-        self.outbox: Outbox
         self.closed = False
 
     def handle(self, handlers: Sequence[OnFrame]) -> None:
-        """Whom to give the frames to, by type number; PING and PONG are handled here."""
+        """Set the handlers of frames, by type number. PING and PONG are handled here."""
         own: dict[int, OnFrame] = {PING: self._ping, PONG: self._pong}
         known = [own.get(kind, handler) for kind, handler in enumerate(handlers)]
         self._handlers = known + [_unknown] * (256 - len(known))
@@ -141,8 +143,8 @@ class Session(asyncio.BufferedProtocol):
     def wait_for_reader(self) -> None:
         """Read nothing from a peer that does not read: servers only, or both sides would wait for each other.
 
-        Else a client could have replies pile up here without end. Large ones do not count here but in the budget: while
-        one is on its way, the client is still heard. Keepalive gives up one that never reads again.
+        Otherwise the replies to a client that does not read could use all memory. Large replies do not count here, as
+        the budget limits them. Keepalive closes the connection of a client that never reads again.
         """
         self._waits_for_reader = True
 
@@ -158,7 +160,7 @@ class Session(asyncio.BufferedProtocol):
     def beat(self) -> None:
         """Send a ping and wait for nothing: its answer shows in `heard_at` and `peer_load`, and calls `on_pong`."""
         self._pings = (self._pings + 1) & 0xFFFF_FFFF
-        self.outbox.send(PING, 0, 0, 0, self._pings)
+        self.writer.send(PING, 0, 0, 0, self._pings)
 
     async def ping(self) -> float:
         """One round trip, in seconds. Raises ConnectionError when the link is gone."""
@@ -167,7 +169,7 @@ class Session(asyncio.BufferedProtocol):
         self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
         waiter = self._waiting_pongs[number] = self._loop.create_future()
         started = self._loop.time()
-        self.outbox.send(PING, 0, 0, 0, number)
+        self.writer.send(PING, 0, 0, 0, number)
         try:
             return float(await waiter) - started
         finally:
@@ -184,7 +186,7 @@ class Session(asyncio.BufferedProtocol):
     def go_away(self, code: Code, reason: str) -> None:
         """Tell the peer to open no more calls here."""
         if not self.closed:
-            self.outbox.send(GOAWAY, 0, 0, 0, int(code), reason.encode()[:1000])
+            self.writer.send(GOAWAY, 0, 0, 0, int(code), reason.encode()[:1000])
 
     def close(self, reason: str) -> None:
         """Write what is queued and close the link."""
@@ -213,7 +215,7 @@ class Session(asyncio.BufferedProtocol):
         return self._reader.progress != 0
 
     def is_stalled(self, patience_s: float) -> bool:
-        """Whether a message that is arriving has made no progress for so long. Ask now and then."""
+        """Whether a message that is arriving has made no progress for this long. Ask at intervals."""
         progress, now = self._reader.progress, self._loop.time()
         if progress == 0 or progress != self._progress:
             self._progress, self._progress_at = progress, now
@@ -233,9 +235,9 @@ class Session(asyncio.BufferedProtocol):
         self.peer_certificate = self.link.get_extra_info("peercert") or {}
         pacer = self._resources.pacer
         if self.link.get_extra_info("socket") is None:
-            # within one process the other side needs this very loop
-            self._spin, pacer = Spin(0), None
-        self.outbox = Outbox(self._loop, self.link, self.settings, self._spin, pacer)
+            # both sides run in this process, on the same loop
+            self._poller, pacer = BusyPoller(0), None
+        self.writer = FrameWriter(self._loop, self.link, self.settings, self._poller, pacer)
         self._resources.links += 1
         self._on_open()
 
@@ -248,43 +250,32 @@ class Session(asyncio.BufferedProtocol):
         if self._until_gone is not None:
             self._until_gone.set()
 
-    def get_buffer(self, sizehint: int) -> memoryview:
-        return self._reader.target()
-
-    def buffer_updated(self, nbytes: int) -> None:
-        if self.closed:  # TLS still delivers while it shuts down
-            return
-        self.heard_at = self._loop.time()
-        self._spin.heard()
+    def _look_after_read(self) -> None:
         reader = self._reader
-        self.outbox.expect(nbytes // self._frame_bytes, alone=self._resources.links == 1)
-        frames = reader.received(nbytes, self._handlers)
-        if frames:
-            self._frame_bytes = nbytes // frames + 1
-        elif reader.is_amid_large:
-            self._spin.large()
+        if reader.is_amid_large:
+            self._poller.large()
         if reader.error is not None:
             problem = str(reader.error)  # whose traceback has this session, which a log may keep
             logger.warning("connection with %s: %s", self.peer_name, problem)
             self.fail(Code.INVALID_ARGUMENT, problem)
-        elif self.outbox.congested and self._waits_for_reader:
+        elif self.writer.congested and self._waits_for_reader:
             self._hold_reading()
 
     def _hold_reading(self) -> None:
-        if self.outbox.backlog >= _WRITE_HIGH_BYTES and not self.link.is_closing():
+        if self.writer.backlog >= _WRITE_HIGH_BYTES and not self.link.is_closing():
             self.link.pause_reading()
 
     def eof_received(self) -> bool:
         return False
 
     def pause_writing(self) -> None:
-        self.outbox.pause()
+        self.writer.pause()
         self._on_congestion()
 
     def resume_writing(self) -> None:
         if self._waits_for_reader and not self.link.is_closing():
             self.link.resume_reading()
-        self.outbox.resume()
+        self.writer.resume()
 
     # heartbeat
 
@@ -294,7 +285,7 @@ class Session(asyncio.BufferedProtocol):
                 f"too many pings: at most one every {self._ping_guard.min_interval_s:g} s is allowed"
             )
         load = self.load()
-        self.outbox.send(PONG, 0, 0, 0, extra, msgpack.packb(load) if load else b"")
+        self.writer.send(PONG, 0, 0, 0, extra, msgpack.packb(load) if load else b"")
 
     def _pong(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if body:
@@ -332,8 +323,8 @@ class Session(asyncio.BufferedProtocol):
 
     def _close_link(self) -> None:
         """Hand what is queued to the link and close it; a peer that does not read holds that up only for a while."""
-        self.outbox.congested = False
-        self.outbox.flush()
+        self.writer.congested = False
+        self.writer.flush()
         self._lingering = self._loop.call_later(_LINGER_S, self.link.abort)
         self.link.close()
 
@@ -349,7 +340,7 @@ class Session(asyncio.BufferedProtocol):
             f"the connection broke: {broken(exc)}" if exc else "the peer closed the connection"
         )
         self._reason = reason
-        self.outbox.close()
+        self.writer.close()
         for waiter in self._waiting_pongs.values():
             if not waiter.done():
                 waiter.set_exception(ConnectionError(reason))

@@ -1,4 +1,4 @@
-"""The two ends of a stream of items inside one call: the sender that obeys credit, the receiver that grants it."""
+"""The two ends of a stream of items: the sender sends as far as its credit goes, the receiver grants credit."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from typing import Any, NoReturn, Self
 
 from rpcfw.call import Traffic
 from rpcfw.codec import Plan, fitting_items
-from rpcfw.connection.outbox import Outbox
+from rpcfw.connection.frame_writer import FrameWriter
 from rpcfw.errors import Code, ProtocolError, RpcError
-from rpcfw.items import Batch, Items, Waiters
+from rpcfw.items import Batch, Items
+from rpcfw.notifier import Notifier
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import ITEMS
-from rpcfw.wire.reader import Budget
 from rpcfw.wire.window import ReceiveWindow, SendWindow, cost_of
 
 HELD_BYTES = 64 * 1024
@@ -21,8 +22,8 @@ HELD_BYTES = 64 * 1024
 _BATCH_ITEMS = 64
 _ENOUGH_BYTES = 8 * 1024
 _MOST_ITEMS = 256
-"""Batches of more than `_BATCH_ITEMS` are for tiny items, which are single objects. A batch of items of several objects
-each would have Python's collector run at the receiver: it does whenever some 700 more were made than freed."""
+"""Only tiny items go in batches of more than `_BATCH_ITEMS`. Where each item is several objects, a larger batch makes
+Python's garbage collector run at the receiver, as it does after about 700 new objects."""
 _BATCH_BYTES = 32 * 1024
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
@@ -36,28 +37,18 @@ class ItemSender:
     when the producer waits for something.
 
     Attributes:
-        traffic: learns of what is sent, if anybody looks.
+        traffic: is told what is sent, if there are observers.
     """
 
-    __slots__ = (
-        "_batch",
-        "_granted",
-        "_loop",
-        "_outbox",
-        "_over",
-        "_plan",
-        "_scheduled",
-        "_stream",
-        "_window",
-        "traffic",
-    )
+    __slots__ = ("_batch", "_granted", "_loop", "_over", "_plan", "_scheduled", "_stream", "_window", "_writer",
+                 "traffic")  # fmt: skip
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, outbox: Outbox, plan: Plan, stream: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, writer: FrameWriter, plan: Plan, stream: int) -> None:
         self._loop = loop
-        self._outbox = outbox
+        self._writer = writer
         self._plan = plan
         self._stream = stream
-        self._window = SendWindow(outbox.limits.window_bytes)
+        self._window = SendWindow(writer.limits.window_bytes)
         self._batch: list[bytes] = []
         self._scheduled = False
         self._over = False
@@ -66,11 +57,11 @@ class ItemSender:
 
     async def send_all(self, items: AsyncIterable[Any]) -> None:
         """Send all items. The iterator is closed when this ends, however it ends. Raises what the iterator raises,
-        and MessageError for an item that cannot travel.
+        and MessageError for an item that cannot be serialized.
         """
-        window, outbox, batch, encode = self._window, self._outbox, self._batch, self._plan.encode
+        window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
         iterator = aiter(items)
-        size, most = 0, outbox.limits.max_message_bytes - _ARRAY_HEAD_BYTES
+        size, most = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
         try:
             async for item in iterator:
                 try:
@@ -83,7 +74,7 @@ class ItemSender:
                     await self._send_batch()
                 if not batch:
                     size = len(data)
-                    while window.credit <= 0 or outbox.congested:
+                    while window.credit <= 0 or writer.congested:
                         await self._wait()
                     if not self._scheduled:
                         self._scheduled = True
@@ -124,23 +115,23 @@ class ItemSender:
 
     async def _send_batch(self) -> None:
         """Send what is there, in its turn: a large message of this stream goes out whole before the next begins."""
-        outbox, stream = self._outbox, self._stream
-        if outbox.is_sending(stream):
-            await outbox.sent(stream)
+        writer, stream = self._writer, self._stream
+        if writer.is_sending(stream):
+            await writer.sent(stream)
         self._flush()
-        if outbox.is_sending(stream):
-            await outbox.sent(stream)
+        if writer.is_sending(stream):
+            await writer.sent(stream)
 
     async def _wait(self) -> None:
-        if self._outbox.congested:
-            await self._outbox.ready()
+        if self._writer.congested:
+            await self._writer.ready()
         if self._window.credit <= 0:
             self._granted = self._loop.create_future()
             await self._granted
 
     def _turn(self) -> None:
-        if self._outbox.is_sending(self._stream):
-            self._outbox.when_sent(self._stream, self._turn)
+        if self._writer.is_sending(self._stream):
+            self._writer.when_sent(self._stream, self._turn)
             return
         self._scheduled = False
         self._flush()
@@ -156,7 +147,7 @@ class ItemSender:
         head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
         body = head + b"".join(batch)
         self._window.credit -= cost_of(len(body), count)
-        self._outbox.send(ITEMS, 0, 0, self._stream, count, body)
+        self._writer.send(ITEMS, 0, 0, self._stream, count, body)
         if self.traffic is not None:
             self.traffic.items(count, len(body), is_sent=True)
         batch.clear()
@@ -179,24 +170,11 @@ class ItemReceiver:
 
     Attributes:
         arrived: how many items have come.
-        traffic: learns of them, if anybody looks.
+        traffic: is told of them, if there are observers.
     """
 
-    __slots__ = (
-        "_abandon",
-        "_batches",
-        "_budget",
-        "_ended",
-        "_error",
-        "_grant",
-        "_path",
-        "_plan",
-        "_taken",
-        "_waiters",
-        "_window",
-        "arrived",
-        "traffic",
-    )
+    __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_taken",
+                 "_waiters", "_window", "arrived", "traffic")  # fmt: skip
 
     def __init__(
         self,
@@ -219,13 +197,13 @@ class ItemReceiver:
         self.traffic: Traffic | None = None
         self._ended = False
         self._error: BaseException | None = None
-        self._waiters = Waiters()
+        self._waiters = Notifier()
 
     def take(self, body: bytes | memoryview, count: int, *, kept: bool) -> RpcError | None:
         """A batch came; returns why it cannot be used, if so.
 
-        A small one is decoded when it is taken: the objects of a whole window, made here, would have the collector
-        run over and over, and be out of the cache when somebody looks at them, which costs more than to make them.
+        A small one is decoded when it is taken: the objects of a whole window, made here, would make the
+        collector run over and over, and would be out of the cache when they are used.
 
         Args:
             body: the batch, empty where the reader had no memory for it.
@@ -265,14 +243,14 @@ class ItemReceiver:
         if self.traffic is not None:
             self.traffic.items(count, size, is_sent=False)
         self._batches.append((batch, cost, held))
-        self._waiters.wake()
+        self._waiters.notify()
         return None
 
     def end(self, error: BaseException | None = None) -> None:
         """Nothing more comes; what is here is still delivered, then the error is raised."""
         if not self._ended:
             self._ended, self._error = True, error
-            self._waiters.wake()
+            self._waiters.notify()
 
     def end_with(self, call: asyncio.Future[Any]) -> None:
         """End as a call has ended: a done-callback."""
@@ -302,7 +280,7 @@ class ItemReceiver:
                 break
             if self._ended:
                 return None
-            await self._waiters.add()
+            await self._waiters.next_change()
         batch, self._taken, held = self._batches.popleft()
         self._budget.give(held)
         return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
@@ -322,7 +300,7 @@ class ItemReceiver:
         if not self._ended and self._waiters:
             self._error = RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before its end")
         self._ended = True
-        self._waiters.wake()
+        self._waiters.notify()
 
     def _decoded(self, body: bytes | memoryview) -> Batch | None:
         """A batch that is taken; where an item does not fit, what came before it, and nothing after it counts."""

@@ -1,8 +1,8 @@
-"""Whether a client that has many calls in flight writes some of them early, or all of a loop turn together.
+"""Decides whether a client with many calls in flight writes some of them early, or all of a loop turn together.
 
 Where client and server have a core each, the server works on the first calls while the client makes the rest, so early
 writes are better. Where they share a core, each early write only makes the system switch between the two. A process
-cannot see which is the case, and it changes, so both ways are timed by turns and the quicker one is kept for a while.
+cannot see which is the case, and it changes. So both ways are timed in turn, and the quicker one is kept for a while.
 No I/O happens here.
 """
 
@@ -13,7 +13,7 @@ from statistics import median
 from time import perf_counter
 
 _SETTLING_READS = 4
-"""After a change of the way, the first replies answer calls that were written the other way."""
+"""After a change, the first replies answer calls that were written the other way."""
 _TIMED_READS, _TIMINGS = 12, 8
 """How many reads are timed together, and how many timings of each way are compared."""
 _WORTH = 0.93
@@ -30,31 +30,22 @@ class WritePacer:
 
     Attributes:
         is_timing: both ways are compared now, so each reply counts.
+        read_number: of the last read. By it a connection finds out whether others have read since it did.
     """
 
-    __slots__ = (
-        "_clock",
-        "_frames",
-        "_is_joining",
-        "_kept",
-        "_longer",
-        "_pause",
-        "_reads",
-        "_since",
-        "_timings",
-        "is_timing",
-    )
+    __slots__ = ("_clock", "_frames", "_is_joining", "_kept", "_longer", "_pause", "_reads", "_since",
+                 "_timings", "is_timing", "read_number")  # fmt: skip
 
     def __init__(self, clock: Callable[[], float] = perf_counter) -> None:
         self._clock = clock
         self._is_joining = self._kept = self.is_timing = False
         self._pause = self._longer = _FIRST_PAUSE
-        self._reads = self._frames = 0
+        self._reads = self._frames = self.read_number = 0
         self._since = 0.0
         self._timings: tuple[list[float], list[float]] = ([], [])  # of early writes, of joined ones
 
     def joins(self, frames: int) -> bool:
-        """A read brought so many replies: whether the calls that follow go out together."""
+        """A read brought this number of replies: whether the calls that follow are written together."""
         if self._pause > 0:
             self._pause -= frames
             self.is_timing = self._pause <= 0

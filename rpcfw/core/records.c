@@ -1,14 +1,10 @@
-/* Decodes messages that are dataclasses of numbers, text, lists and other dataclasses, in less time than by msgspec.
+/* Decodes messages that are dataclasses or pydantic models of numbers, text, lists and other such classes, in less time
+than by msgspec and pydantic.
 
 It takes what fits exactly. For anything else (a value that is to be converted, a field that is missing or unknown, an
 error) it leaves the whole message to the decoder that it was given, so that one alone says what is right. */
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-#include <stddef.h>
-#include <stdint.h>
-#include <string.h>
-#include <structmember.h>
+#include "objects.h"
 
 enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32 };
 #define MAX_FIELDS 64
@@ -18,12 +14,13 @@ enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32 };
 typedef struct Shape {
     unsigned scalars;
     struct Shape *item;      /* of a list */
-    PyTypeObject *cls;       /* of a dataclass */
+    PyTypeObject *cls;       /* of a dataclass or model */
     Py_ssize_t count;        /* its fields */
     PyObject **names;        /* interned */
     const char **keys;       /* the same as they come */
     Py_ssize_t *key_sizes;
     struct Shape *fields;
+    PyObject *state;         /* what a pydantic model keeps beside its fields, by name; else NULL */
 } Shape;
 
 typedef struct {
@@ -36,6 +33,8 @@ typedef struct {
 typedef struct {
     const unsigned char *at, *end;
 } Input;
+
+static PyObject *no_arguments;
 
 static void shape_free(Shape *shape) {
     if (shape->item != NULL) {
@@ -51,13 +50,15 @@ static void shape_free(Shape *shape) {
     PyMem_Free(shape->key_sizes);
     PyMem_Free(shape->fields);
     Py_XDECREF(shape->cls);
+    Py_XDECREF(shape->state);
     memset(shape, 0, sizeof *shape);
 }
 
-/* From (scalars, item or None, class or None, ((name, shape), ...)). */
+/* From (scalars, item or None, class or None, ((name, shape), ...), state or None). */
 static int shape_read(Shape *shape, PyObject *from) {
-    PyObject *item, *cls, *fields;
-    if (!PyArg_ParseTuple(from, "IOOO!", &shape->scalars, &item, &cls, &PyTuple_Type, &fields)) return -1;
+    PyObject *item, *cls, *fields, *state;
+    if (!PyArg_ParseTuple(from, "IOOO!O", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &state)) return -1;
+    if (state != Py_None) shape->state = Py_NewRef(state);
     if (item != Py_None) {
         shape->item = PyMem_Calloc(1, sizeof(Shape));
         if (shape->item == NULL || shape_read(shape->item, item) < 0) return -1;
@@ -126,8 +127,14 @@ static int length(Input *in, unsigned head, unsigned brief, unsigned mask, unsig
 }
 
 static PyObject *text(const unsigned char *at, Py_ssize_t size) {
-    for (Py_ssize_t i = 0; i < size; i++)
-        if (at[i] & 0x80) return PyUnicode_DecodeUTF8((const char *)at, size, NULL);
+    uint64_t all = 0, eight;
+    Py_ssize_t i = 0;
+    for (; i + 8 <= size; i += 8) {
+        memcpy(&eight, at + i, 8);
+        all |= eight;
+    }
+    for (; i < size; i++) all |= at[i];
+    if (all & 0x8080808080808080) return PyUnicode_DecodeUTF8((const char *)at, size, NULL);
     PyObject *result = PyUnicode_New(size, 127);
     if (result != NULL) memcpy(PyUnicode_1BYTE_DATA(result), at, (size_t)size);
     return result;
@@ -135,9 +142,22 @@ static PyObject *text(const unsigned char *at, Py_ssize_t size) {
 
 static PyObject *decoded(Input *in, const Shape *shape, int depth);
 
+/* Give a new model what it keeps beside its fields: None, or a set of its own. */
+static int add_state(PyObject *record, PyObject *state) {
+    PyObject *name, *value;
+    int status = 0;
+    for (Py_ssize_t at = 0; status == 0 && PyDict_Next(state, &at, &name, &value);) {
+        value = PySet_Check(value) ? PySet_New(value) : Py_NewRef(value);
+        status = value == NULL ? -1 : PyObject_GenericSetAttr(record, name, value);
+        Py_XDECREF(value);
+    }
+    return status;
+}
+
 static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, int depth) {
     if (count != (uint64_t)shape->count) return NULL;
-    PyObject *record = shape->cls->tp_alloc(shape->cls, 0);
+    /* not by `tp_alloc`: this way its fields are in the object and not in a dict, which is quicker to make and to read */
+    PyObject *record = PyBaseObject_Type.tp_new(shape->cls, no_arguments, NULL);
     if (record == NULL) return NULL;
     uint64_t seen = 0;
     for (Py_ssize_t place = 0; count--; place++) {
@@ -147,6 +167,7 @@ static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, i
         if (!length(in, head, 0xA0, 0x1F, 0xD9, 3, &size) || !has(in, size)) goto unfit;
         const char *key = (const char *)in->at;
         if (shape->key_sizes[place] != (Py_ssize_t)size || memcmp(shape->keys[place], key, size) != 0) {
+            if (shape->state != NULL) goto unfit; /* a model has its fields in order */
             for (place = 0; place < shape->count; place++) /* another order than that of the class */
                 if (shape->key_sizes[place] == (Py_ssize_t)size && memcmp(shape->keys[place], key, size) == 0) break;
             if (place == shape->count) goto unfit;
@@ -160,6 +181,7 @@ static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, i
         seen |= (uint64_t)1 << place;
         if (count && place + 1 == shape->count) place = -1;
     }
+    if (shape->state != NULL && add_state(record, shape->state) < 0) goto unfit;
     if (shape->count == MAX_FIELDS ? seen == UINT64_MAX : seen == ((uint64_t)1 << shape->count) - 1) return record;
 unfit:
     Py_DECREF(record);
@@ -292,14 +314,73 @@ static PyTypeObject Decoder_Type = {
     .tp_members = decoder_members,
 };
 
+/* ------------------------------------------------------------------------------------------------ encoders */
+
+/* (class of the record, encode, arguments): a tuple of arguments as a record. */
+static PyObject *encode_arguments(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 3 || !PyTuple_CheckExact(given[2]))
+        return PyErr_Format(PyExc_TypeError, "an encoder of arguments takes a tuple");
+    PyObject *record = PyObject_Call(given[0], given[2], NULL);
+    if (record == NULL) return NULL;
+    PyObject *encoded = PyObject_CallOneArg(given[1], record);
+    Py_DECREF(record);
+    return encoded;
+}
+
+/* Whether a value is of the class, and each item of its list of the class of rows. */
+static int has_rows(PyObject *cls, PyObject *get, PyObject *row, PyObject *value) {
+    if ((PyObject *)Py_TYPE(value) != cls) return 0;
+    PyObject *rows = PyObject_CallOneArg(get, value);
+    if (rows == NULL) {
+        if (!PyErr_ExceptionMatches(PyExc_AttributeError)) return -1;
+        PyErr_Clear(); /* the field is not set */
+        return 1;
+    }
+    int fits = PyList_CheckExact(rows);
+    for (Py_ssize_t i = 0; fits && i < PyList_GET_SIZE(rows); i++)
+        fits = (PyObject *)Py_TYPE(PyList_GET_ITEM(rows, i)) == row;
+    Py_DECREF(rows);
+    return fits;
+}
+
+/* (class, get, class of rows, encode, otherwise, value): by `encode` if all objects are of the declared classes. */
+static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 6) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
+    int fits = has_rows(given[0], given[1], given[2], given[5]);
+    return fits < 0 ? NULL : PyObject_CallOneArg(given[fits ? 3 : 4], given[5]);
+}
+
+/* (names of fields by class, otherwise, model): the dict of a model that has only these, in this order. */
+static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "fields are of one model");
+    PyObject *name, *names = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[2]));
+    PyObject *fields = names == NULL ? NULL : PyObject_GenericGetDict(given[2], NULL);
+    if (fields != NULL) {
+        Py_ssize_t at = 0, fitting = 0, all = PyTuple_GET_SIZE(names);
+        while (fitting < all && PyDict_Next(fields, &at, &name, NULL) && name == PyTuple_GET_ITEM(names, fitting)) fitting++;
+        if (fitting == all && all == PyDict_GET_SIZE(fields)) return fields;
+        Py_DECREF(fields);
+    }
+    return PyErr_Occurred() ? NULL : PyObject_CallOneArg(given[1], given[2]);
+}
+
+static PyMethodDef functions[] = {
+    {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},
+    {"encode_rows", (PyCFunction)encode_rows, METH_FASTCALL, "Encode a message with a list of rows."},
+    {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "The fields of a pydantic model, as a dict."},
+    {NULL},
+};
+
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "rpcfw.core.records",
-    .m_doc = "Decodes dataclasses.",
+    .m_doc = "Decodes and encodes dataclasses and pydantic models.",
     .m_size = -1,
+    .m_methods = functions,
 };
 
 PyMODINIT_FUNC PyInit_records(void) {
+    if ((no_arguments = PyTuple_New(0)) == NULL) return NULL;
     PyObject *module = PyModule_Create(&definition);
     if (module != NULL && PyModule_AddType(module, &Decoder_Type) < 0) Py_CLEAR(module);
     return module;

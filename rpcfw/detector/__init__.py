@@ -1,8 +1,17 @@
-"""Failure detection: which nodes are gone, by their heartbeats; which do badly, by their calls. No I/O, no clock."""
+"""Failure detection: lost nodes by their heartbeats, unhealthy ones by their calls. No I/O, no clock."""
 
-from rpcfw.detector.misses import Misses
-from rpcfw.detector.outlier import Judgement, Outlier, OutlierRules
+from rpcfw.detector.heartbeat_timeout import HeartbeatTimeout, Misses
+from rpcfw.detector.outlier import EjectionDecision, Judgement, Outlier, OutlierRules
 from rpcfw.detector.phi_accrual import PhiAccrual
 from rpcfw.detector.policy import FailureDetector
 
-__all__ = ["FailureDetector", "Judgement", "Misses", "Outlier", "OutlierRules", "PhiAccrual"]
+__all__ = [
+    "EjectionDecision",
+    "FailureDetector",
+    "HeartbeatTimeout",
+    "Judgement",
+    "Misses",
+    "Outlier",
+    "OutlierRules",
+    "PhiAccrual",
+]

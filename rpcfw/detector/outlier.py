@@ -1,7 +1,7 @@
-"""Which nodes do so much worse than the others that they had better get no calls for a while.
+"""Outlier ejection: which nodes are so much worse than the others that they should get no calls for a while.
 
-Source: gRPC's proposal A50 and Envoy's outlier detection, for the failures in a row, the success rates, the growing
-times; Finagle's panic mode. It decides; whoever owns it keeps calls away from the nodes.
+Failures in a row, success rates and growing times are those of gRPC's proposal A50 and Envoy's outlier detection; the
+panic mode is Finagle's. It only decides: `rpcfw.cluster` keeps calls away from ejected nodes.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import statistics
 from collections.abc import Iterator
 
 _SLOW_CALLS = 20
-"""A mean latency is judged from so many calls on: it is to differ by a factor, not by a little."""
+"""The least number of calls for which mean latencies are compared."""
 _SLOW_HOSTS = 3
-"""With fewer there is no majority to be slower than."""
+"""The least number of nodes for which mean latencies are compared: with fewer there is no majority."""
 _NONE: frozenset[str] = frozenset()
 
 
@@ -23,26 +23,25 @@ class OutlierRules:
     """When a node is ejected and for how long. Times in seconds.
 
     Attributes:
-        consecutive: after so many failures in a row; None for never by that.
-        interval_s: success rates and latencies are compared so often, each time over the calls since the last.
-        ejection_s: how long a node stays out the first time; times 2, 3 and so on when it is ejected again soon. Each
-            interval in which it answers takes one off.
-        max_ejection_s: the longest that it stays out.
-        max_ejected: the share of all nodes that may be out at a time, though always one of two or more, never the last.
-            gRPC allows a tenth, for fleets of hundreds; of five servers two may break at once, and half of them out is
-            still better than half of the calls failing.
-        success_rate_stdev: a node whose success rate is below the average by more than so many standard deviations;
-            None for never by that.
-        success_rate_margin: and by at least so much, from 0 to 1. Without it, one failure in 200 calls would do where
-            the others had none.
-        min_hosts: success rates are compared among at least so many nodes
-        min_requests: that had at least so many calls each.
-        slow_factor: a node whose mean latency is more than so many times the median of all nodes'; None for never by
-            that, which is the default. A balancer that looks at latency finds a slow node within a few calls, and gives
-            it its share back by itself. Besides, a node may be slower for good reasons: another zone, heavier keys.
-            Turn it on (5, say) for balancers that do not look, such as round robin.
-        slow_least_s: and whose mean latency is at least this; among microseconds a factor means little.
-        panic: when a smaller share of all nodes than this is left, better all of them are used: see `panicking`.
+        consecutive: number of failures in a row after which a node is ejected; None to ignore them.
+        interval_s: success rates and latencies are compared at this interval, over the calls since the last time.
+        ejection_s: duration of a first ejection. The second one soon after lasts twice as long, the third three times.
+            Each interval in which the node answers reduces this by one.
+        max_ejection_s: the longest ejection.
+        max_ejected: the share of nodes that may be ejected at a time. Of two or more nodes one may always be, but never
+            all. gRPC allows a tenth, for hundreds of nodes; of five servers two may fail at once.
+        success_rate_stdev: a node is ejected if its success rate is below the average by more than this number of
+            standard deviations; None to ignore success rates.
+        success_rate_margin: and by at least this much, from 0 to 1. Otherwise one failure in 200 calls would be enough
+            when the other nodes had none.
+        min_hosts: the least number of nodes for which success rates are compared.
+        min_requests: the least number of calls to each of them.
+        slow_factor: a node is ejected if its mean latency is more than this number of times the median of all nodes.
+            None, the default, ignores latencies: most balancers avoid a slow node by themselves, and a node may have
+            good reasons to be slower, such as another zone. Use 5, say, with balancers that ignore latency, such as
+            round robin.
+        slow_least_s: and if its mean latency is at least this: a factor means little between microseconds.
+        panic: when fewer than this share of the nodes are left, ejected ones get calls as well: see `panicking`.
     """
 
     consecutive: int | None = 5
@@ -85,14 +84,14 @@ DEFAULT_RULES = OutlierRules()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Judgement:
+class EjectionDecision:
     """A node is ejected, or is back.
 
     Attributes:
-        node_id: which one.
-        ejected: it is out from now on; False: it is back.
-        until: when it will be back; when it was, if it is.
-        why: in words.
+        node_id: the node.
+        ejected: True if it was ejected; False if it is back.
+        until: when the ejection ends, or has ended.
+        why: the reason, as text.
     """
 
     node_id: str
@@ -101,10 +100,13 @@ class Judgement:
     why: str
 
 
-class Record:
-    """What is known of a node: calls since the last comparison, failures in a row, and how often it was ejected.
+Judgement = EjectionDecision  # the older name
 
-    Of a node that is out no calls are counted, so it has too few of them to be compared.
+
+class NodeRecord:
+    """The figures of a node: calls since the last comparison, failures in a row, number of ejections.
+
+    Calls to an ejected node are not counted, so it has too few of them to be compared.
     """
 
     __slots__ = ("bad", "good", "streak", "times", "total_s")
@@ -121,46 +123,46 @@ class Record:
 
 
 class Outlier:
-    """Watches the calls of all nodes of one service, and says which of them to leave out. No clock.
+    """Watches the calls to all nodes of one service, and decides which nodes are ejected. No clock.
 
-    What is told of a node that was not added, or is out, counts nothing: calls that were under way when it was ejected
-    end later. A node comes back with a clean record, and is judged anew.
+    Calls to a node that was not added, or is ejected, are ignored: they may end after the ejection. A node comes back
+    with no failures on record.
 
     Attributes:
-        out: the nodes that are out, and until when.
+        out: the ejected nodes, and until when they are.
     """
 
     __slots__ = ("_next_sweep", "_records", "_rules", "out")
 
     def __init__(self, rules: OutlierRules = DEFAULT_RULES) -> None:
         self._rules = rules
-        self._records: dict[str, Record] = {}
+        self._records: dict[str, NodeRecord] = {}
         self.out: dict[str, float] = {}
         self._next_sweep = 0.0
 
     def add(self, node_id: str) -> None:
-        """Watch a node from now on, or go on watching it."""
+        """Watch a node. May be called again."""
         if node_id not in self._records:
-            self._records[node_id] = Record()
+            self._records[node_id] = NodeRecord()
 
-    def forget(self, node_id: str) -> list[Judgement]:
-        """The node is gone for good, or has begun anew.
+    def forget(self, node_id: str) -> list[EjectionDecision]:
+        """Remove a node that is gone or has restarted.
 
-        Gives those that come back, because too large a share of those left would be out now.
+        Returns the nodes that come back, because too many of the remaining ones would be ejected.
         """
         self._records.pop(node_id, None)
         self.out.pop(node_id, None)
         back = []
         while len(self.out) > self._most():
             soonest = min(self.out, key=self.out.__getitem__)
-            why = f"of {len(self._records)} nodes that are left too many were out"
-            back.append(Judgement(soonest, False, self.out.pop(soonest), why))
+            why = f"too many of the {len(self._records)} remaining nodes were ejected"
+            back.append(EjectionDecision(soonest, False, self.out.pop(soonest), why))
         return back
 
     def succeeded(self, node_id: str, now: float, latency_s: float, calls: int = 1) -> None:
-        """A call ended well, or with an error that says nothing against the node; or so many did, in so long together.
+        """A call has succeeded, or failed with an error that is not the node's fault.
 
-        Those of many calls may be told together, before the next `failed` and before each `sweep`.
+        Several calls may be reported together, with their total latency, before the next `failed` and each `sweep`.
         """
         record = self._records.get(node_id)
         if record is None or (self.out and self.is_ejected(node_id, now)):
@@ -169,8 +171,8 @@ class Outlier:
         record.streak = 0
         record.total_s += latency_s
 
-    def failed(self, node_id: str, now: float) -> Judgement | None:
-        """A call ended in a way that speaks against the node; not None when that ejects it."""
+    def failed(self, node_id: str, now: float) -> EjectionDecision | None:
+        """A call has failed, and it is the node's fault. Returns a decision if that ejects the node."""
         record = self._records.get(node_id)
         if record is None or (self.out and self.is_ejected(node_id, now)):
             return None
@@ -182,51 +184,50 @@ class Outlier:
         return self._eject(node_id, now, f"calls that failed in a row: {record.streak}")
 
     def is_ejected(self, node_id: str, now: float) -> bool:
-        """Whether the node is out now."""
+        """Whether the node is ejected now."""
         return now < self.out.get(node_id, now)
 
     def ejected(self, now: float) -> frozenset[str]:
-        """The nodes that are out now."""
+        """The nodes that are ejected now."""
         if not self.out:
             return _NONE
         return frozenset(node_id for node_id, until in self.out.items() if now < until)
 
     def panicking(self, total: int, healthy: int) -> bool:
-        """Whether so few of all nodes are left, not ejected and in reach, that those which are ejected must help.
+        """Whether so few nodes are left, reachable and not ejected, that ejected ones should get calls as well.
 
-        It is then likelier that the fault is elsewhere than that most nodes do badly; and if not, the few that are left
-        would break under the load of all.
+        Then the cause is probably not in the nodes; and if it is, the few that are left could not take all calls.
         """
         return healthy < total * self._rules.panic
 
-    def sweep(self, now: float) -> list[Judgement]:
-        """Bring back nodes whose time is over and, once in each interval, compare all others.
+    def sweep(self, now: float) -> list[EjectionDecision]:
+        """Bring back nodes whose ejection is over and, once in each interval, compare the others.
 
-        Call it at `next_look`. A node that fails again so soon that no sweep was between is ejected twice in a row.
+        Call it at `next_look`.
         """
-        judgements = [
-            Judgement(node_id, False, until, "its time is over")
+        decisions = [
+            EjectionDecision(node_id, False, until, "its time is over")
             for node_id, until in self.out.items()
             if until <= now
         ]
-        for judgement in judgements:
-            del self.out[judgement.node_id]
+        for decision in decisions:
+            del self.out[decision.node_id]
         if now < self._next_sweep:
-            return judgements
+            return decisions
         self._next_sweep = now + self._rules.interval_s
-        judgements += self._compare_success_rates(now)
-        judgements += self._compare_latencies(now)
+        decisions += self._compare_success_rates(now)
+        decisions += self._compare_latencies(now)
         for node_id, record in self._records.items():
             if record.times and record.good and node_id not in self.out:
                 record.times -= 1
             record.clear()
-        return judgements
+        return decisions
 
     def next_look(self) -> float:
         """When to call `sweep` next."""
         return min(self._next_sweep, min(self.out.values(), default=math.inf))
 
-    def _compare_success_rates(self, now: float) -> Iterator[Judgement]:
+    def _compare_success_rates(self, now: float) -> Iterator[EjectionDecision]:
         rules = self._rules
         if rules.success_rate_stdev is None:
             return
@@ -240,14 +241,14 @@ class Outlier:
         average = statistics.fmean(rate for rate, _ in rates)
         deviation = statistics.pstdev(rate for rate, _ in rates)
         least = average - max(rules.success_rate_stdev * deviation, rules.success_rate_margin)
-        for rate, node_id in rates:  # the worst first: the others may find no room
+        for rate, node_id in rates:  # the worst first, since the number of ejections is limited
             if rate < least:
                 why = f"{rate:.1%} of its calls succeeded, {average:.1%} on the average of {len(rates)} nodes"
-                judgement = self._eject(node_id, now, why)
-                if judgement is not None:
-                    yield judgement
+                decision = self._eject(node_id, now, why)
+                if decision is not None:
+                    yield decision
 
-    def _compare_latencies(self, now: float) -> Iterator[Judgement]:
+    def _compare_latencies(self, now: float) -> Iterator[EjectionDecision]:
         rules = self._rules
         if rules.slow_factor is None:
             return
@@ -268,12 +269,12 @@ class Outlier:
                     f"its calls took {mean_s * 1000:.1f} ms on the average, "
                     f"{median_s * 1000:.1f} ms on the median of {len(means_s)} nodes"
                 )
-                judgement = self._eject(node_id, now, why)
-                if judgement is not None:
-                    yield judgement
+                decision = self._eject(node_id, now, why)
+                if decision is not None:
+                    yield decision
 
-    def _eject(self, node_id: str, now: float, why: str) -> Judgement | None:
-        """Eject a node if there is room."""
+    def _eject(self, node_id: str, now: float, why: str) -> EjectionDecision | None:
+        """Eject a node, unless too many are ejected already."""
         if sum(now < until for until in self.out.values()) >= self._most():
             return None
         rules, record = self._rules, self._records[node_id]
@@ -282,9 +283,9 @@ class Outlier:
         record.clear()
         until = now + min(rules.ejection_s * record.times, rules.max_ejection_s)
         self.out[node_id] = until
-        return Judgement(node_id, True, until, f"{why}; it gets no calls for {until - now:.0f} s")
+        return EjectionDecision(node_id, True, until, f"{why}; it gets no calls for {until - now:.0f} s")
 
     def _most(self) -> int:
-        """How many may be out."""
+        """The number of nodes that may be ejected."""
         total = len(self._records)
         return min(max(1, int(total * self._rules.max_ejected)), total - 1) if total else 0

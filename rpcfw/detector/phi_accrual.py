@@ -1,9 +1,9 @@
-"""The detector that learns how regular heartbeats are, and suspects the sooner the more regular they were.
+"""PhiAccrual: a detector that learns how regular heartbeats are, and detects a loss sooner the more regular they were.
 
-Source: Hayashibara, Defago, Yared, Katayama, "The phi accrual failure detector" (2004), with what Akka added: a pause
-that is always accepted, and a least deviation. Phi is the number of nines: with phi 8, a node that lives is suspected
-once in 10**8 heartbeats, as far as their intervals are normally distributed. The tail of that distribution is exact
-here; the usual approximation to it is off by a factor of ten at phi 8.
+Source: Hayashibara, Defago, Yared, Katayama, "The phi accrual failure detector" (2004), with two additions from Akka: a
+pause that is always accepted, and a least deviation. With a phi of 8, a healthy node is suspected once in 10**8
+heartbeats if their intervals are normally distributed. The tail of the distribution is computed exactly; the usual
+approximation is wrong by a factor of ten at phi 8.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from statistics import NormalDist
 _BELOW_ONE = math.nextafter(1.0, 0.0)
 _LN_10 = math.log(10.0)
 _FAR = 35.0
-"""So many deviations out the tail is nearly too small for a float."""
+"""At this number of deviations the tail is nearly too small for a float."""
 _MAX_THRESHOLD = 300.0
 """10**-300 is nearly the smallest float."""
 
@@ -23,15 +23,15 @@ _MAX_THRESHOLD = 300.0
 class PhiAccrual:
     """Suspicion is phi divided by its threshold.
 
-    Feed it regular heartbeats only: it learns the intervals between what it is told of. The interval that ends a
-    suspicion is not learned; it was an outage.
+    Report only regular heartbeats, since it learns the intervals between them. An interval that reached the threshold
+    was an outage, and is not learned.
 
     Args:
-        interval_s: what the interval between two heartbeats is expected to be, until some were seen.
-        threshold: the phi from which on the node is taken for gone; from 1 to 300. Cassandra and Akka take 8.
-        window: so many intervals are remembered; at least 2.
-        min_std_s: the standard deviation is taken for no less: what a busy event loop does to very regular heartbeats.
-        acceptable_pause_s: a heartbeat may be so much later than is usual without raising suspicion.
+        interval_s: the expected interval between two heartbeats, until it has learned some.
+        threshold: the phi at which the node counts as lost; from 1 to 300. Cassandra and Akka use 8.
+        window: number of intervals that are remembered; at least 2.
+        min_std_s: the least standard deviation, which allows for the delays of a busy event loop.
+        acceptable_pause_s: how much later than usual a heartbeat may come without raising suspicion.
     """
 
     __slots__ = (
@@ -78,16 +78,16 @@ class PhiAccrual:
         self._expected_s = interval_s
         self._heard_at = -math.inf
         self._deadline = math.inf
-        # a guess as wide as Akka's: a quarter to both sides
+        # the first guess is that of Akka: a quarter to both sides
         self._intervals = deque((interval_s * 0.75, interval_s * 1.25), maxlen=window)
-        self._sum = self._squares = 0.0  # of what the intervals differ from what is expected
+        self._sum = self._squares = 0.0  # of the differences from the expected interval
         self._since_exact = 0
         self._mean_s = self._std_s = 0.0
         self._sum_up()
         self._derive()
 
     def heartbeat(self, now: float) -> None:
-        """A sign of life came at that time."""
+        """The node was alive at that time."""
         if now <= self._heard_at:
             return
         if now < self._deadline < math.inf:
@@ -96,11 +96,11 @@ class PhiAccrual:
         self._deadline = now + self._mean_s + self._pause_s + self._max_y * self._std_s
 
     def suspicion(self, now: float) -> float:
-        """Phi, in parts of its threshold."""
+        """Phi divided by its threshold."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = self.phi(now) / self._threshold
-        # the deadline decides: two ways to compute the same may round to different sides of 1
+        # decided by the deadline, since rounding could put phi on the other side of 1
         return max(1.0, share) if now >= self._deadline else min(_BELOW_ONE, share)
 
     def deadline(self) -> float:
@@ -108,7 +108,7 @@ class PhiAccrual:
         return self._deadline
 
     def phi(self, now: float) -> float:
-        """-log10 of the probability that a node that lives is silent for so long; 0 before the first heartbeat."""
+        """-log10 of the probability that a healthy node is silent for this long; 0 before the first heartbeat."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         return _nines((now - self._heard_at - self._mean_s - self._pause_s) / self._std_s)
@@ -131,7 +131,7 @@ class PhiAccrual:
         self._derive()
 
     def _sum_up(self) -> None:
-        """Sum anew: additions and subtractions for months would leave their rounding behind."""
+        """Compute the sums anew, so that rounding errors do not add up."""
         differences = [interval_s - self._expected_s for interval_s in self._intervals]
         self._sum = math.fsum(differences)
         self._squares = math.fsum(difference * difference for difference in differences)
@@ -149,7 +149,7 @@ def _nines(y: float) -> float:
     if y < _FAR:
         return 0.0 - math.log10(math.erfc(y / math.sqrt(2)) / 2)
     z = 1.0 / (y * y)
-    # the tail's asymptotic series, exact to the last digits from there on
+    # the asymptotic series of the tail, which is exact enough there
     return (
         y * y / 2 + math.log(y * math.sqrt(2 * math.pi)) - math.log1p(z * (-1 + z * (3 - 15 * z)))
     ) / _LN_10

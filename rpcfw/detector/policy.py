@@ -1,4 +1,4 @@
-"""What a failure detector is: from the times of heartbeats it says how likely it is that a node is gone."""
+"""The protocol of failure detectors, which decide by the times of heartbeats whether a node is lost."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ class FailureDetector(Protocol):
     """
 
     def heartbeat(self, now: float) -> None:
-        """A sign of life came at that time. May be told again; one that is no later than the last is no news."""
+        """The node was alive at that time. May be called again with the same time."""
         ...
 
     def suspicion(self, now: float) -> float:
-        """0 right after a heartbeat, never less later; 1 or more from `deadline` on: the node is taken for gone."""
+        """Rises from 0 after a heartbeat; from 1 on, which it reaches at `deadline`, the node counts as lost."""
         ...
 
     def deadline(self) -> float:
-        """When `suspicion` will reach 1 if no heartbeat comes until then; `math.inf` for not at all."""
+        """When `suspicion` will reach 1 if no heartbeat comes; `math.inf` for never."""
         ...

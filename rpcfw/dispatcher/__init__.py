@@ -1,7 +1,7 @@
-"""Running the calls of a server, whichever protocol brings them: what HTTP, gRPC and rpcfw's own frames share.
+"""Runs the calls of a server, for any protocol: HTTP, gRPC or rpcfw's own frames.
 
-A protocol turns bytes into calls and results into bytes. Whether a call may run, its deadline, its cancellation, its
-memory and who is told of it are the dispatcher's business, which knows no bytes.
+A protocol turns bytes into calls, and results into bytes. The dispatcher knows no bytes. It decides whether a call may
+run, keeps its deadline and its memory, cancels it, and tells observers.
 """
 
 from rpcfw.dispatcher.context import ServerContext

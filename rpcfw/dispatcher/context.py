@@ -1,4 +1,4 @@
-"""One call in progress, as the protocol has it that brought it."""
+"""The server's side of one call in progress, for the protocol that received it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from rpcfw.call import Metadata
 from rpcfw.errors import Code, RpcError
+from rpcfw.metadata import Metadata
 from rpcfw.observation import Observation
 from rpcfw.principal import NOBODY, Principal
 
@@ -27,7 +27,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
             async def reply(self, method, result): ...
             def fail(self, method, error, *, refused): ...
 
-    Handlers see it as ``rpcfw.current_call().exchange``. What stands below `principal` the dispatcher keeps.
+    Handlers see it as ``rpcfw.current_call().server_context``. The dispatcher keeps what follows `principal`.
 
     Attributes:
         request_bytes: the size of its arguments, for observers; set by the protocol.
@@ -39,6 +39,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         begun: the handler was reached; noted where middleware stands before it.
         orphaned: the link to the caller broke; it may come again with the same key.
         observation: the call as observers see it.
+        log_id: names the call in an access log, once somebody has asked for it.
     """
 
     request_bytes: int = 0
@@ -50,6 +51,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     begun: bool = False
     orphaned: bool = False
     observation: Observation | None = None
+    log_id: str = ""
 
     @property
     def ended(self) -> bool:
@@ -74,7 +76,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         """Send what the handler returned: a value, or an async iterator where the method streams, to be read here.
 
         It runs in the handler's task and counts as part of the call. It may be a coroutine function, or a plain one
-        that returns None when all is sent. What it raises, `fail` is told.
+        that returns None when all is sent. `fail` is called with what it raises.
         """
         raise NotImplementedError
 
@@ -89,7 +91,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         raise NotImplementedError
 
     def sent(self, size: int, items: int = 0) -> None:
-        """Tell observers that so many bytes of the reply have gone out, with so many items of its stream."""
+        """Tell observers that `size` bytes of the reply have been sent, with `items` items of its stream."""
         if self.observation is not None and items:
             self.observation.items(items, size, is_sent=True)
         elif self.observation is not None:

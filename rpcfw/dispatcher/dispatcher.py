@@ -1,4 +1,4 @@
-"""The dispatcher: whether a call may run, its task, its end before its time, its memory, and the counts of all calls.
+"""The dispatcher runs the calls of a server: limits, tasks, deadlines, cancellation, memory, and counts.
 
 It knows no frames, no connections and no bytes. rpcfw's own connections run plain calls themselves, for speed, and
 leave all others to it.
@@ -7,14 +7,11 @@ leave all others to it.
 from __future__ import annotations
 
 import asyncio
-import functools
-import inspect
-import sys
 from asyncio import Task
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
-from rpcfw.call import NO_METADATA, Call, Metadata, enter_call, pack_metadata
+from rpcfw.call import Call, enter_call
 from rpcfw.codec import MessageError
 from rpcfw.core import Counts
 from rpcfw.deadlines import Deadlines
@@ -22,31 +19,18 @@ from rpcfw.dispatcher.context import ServerContext
 from rpcfw.dispatcher.gate import Gate
 from rpcfw.dispatcher.methods import ServedMethod
 from rpcfw.dispatcher.outcomes import is_redirect, is_refusal, outward, told
+from rpcfw.dispatcher.tasks import drop, has_begun, task_starter
 from rpcfw.errors import Code, RpcError
 from rpcfw.exits import end_process, ends_process
+from rpcfw.metadata import NO_METADATA, Metadata, pack_metadata
 from rpcfw.observation import Observation, Observers, code_of
 from rpcfw.observer import Observer, Side
 from rpcfw.reflection import DESCRIBE
-from rpcfw.wire.handshake import Settings
-from rpcfw.wire.reader import Budget
-
-STARTS_AT_ONCE: Final = sys.version_info >= (3, 12)
-"""Whether `start_task` begins with the handler before it returns."""
-if sys.version_info >= (3, 12):
-    # at once until the handler first waits: no trip through the loop when it never does
-    start_task: Callable[..., Task[Any]] = functools.partial(Task, eager_start=True)
-else:
-    start_task: Callable[..., Task[Any]] = Task
-"""Runs a handler: takes the coroutine, `loop` and `name`."""
+from rpcfw.wire.budget import Budget
+from rpcfw.wire.handshake import ConnectionLimits
 
 Read = Callable[[ServedMethod], Sequence[Any]]
 """Gives the arguments for a call of a method, in the order of its signature; what it raises refuses the call."""
-
-
-def task_starter(loop: asyncio.AbstractEventLoop) -> Callable[..., Task[Any]]:
-    """How handlers are started on a loop: `start_task`, unless the loop brings its own way as simulated ones do."""
-    starter: Callable[..., Task[Any]] = getattr(loop, "start_task", start_task)
-    return starter
 
 
 class Dispatcher(Counts):
@@ -62,7 +46,7 @@ class Dispatcher(Counts):
     Attributes:
         methods: what is served, by path: ``shop.Orders/get``.
         gate: says who may learn why a request is refused.
-        draining: the server is shutting down. Calls that come all the same are still served,
+        draining: the server is shutting down. Calls that still arrive are served,
         stopped: until the grace is over.
         running: handlers running now.
         served: handlers that have ended.
@@ -75,7 +59,7 @@ class Dispatcher(Counts):
     def __init__(
         self,
         budget: Budget,
-        settings: Settings,
+        settings: ConnectionLimits,
         *,
         max_running: int,
         observers: Sequence[Observer] = (),
@@ -159,10 +143,10 @@ class Dispatcher(Counts):
         if not task or (context.cancelled and not insist):
             return
         context.cancelled = True
-        run: Any = task.get_coro()
-        has_begun = inspect.getcoroutinestate(run) != inspect.CORO_CREATED
-        task.cancel()
-        if not has_begun:  # a task cancelled before its first step never runs its own end
+        if has_begun(task):
+            task.cancel()
+        else:
+            drop(task)
             self.finish(context)
 
     def hold(self, context: ServerContext, size: int) -> None:
@@ -220,7 +204,7 @@ class Dispatcher(Counts):
 
         Observers are told the same.
         """
-        # Who may know what there is may learn that this is not.
+        # who may ask for descriptions may also learn that a method does not exist
         spec, path = (DESCRIBE, asked) if isinstance(asked, str) else (asked.spec, asked.spec.path)
 
         def tell(error: RpcError) -> None:
@@ -308,7 +292,8 @@ class Dispatcher(Counts):
 
     def finish(self, context: ServerContext) -> None:
         """A handler has ended, or will never begin."""
-        context.task = None  # whose context holds the call: a circle, which only the collector would free
+        # the task's context holds the call: a reference cycle, which only the collector would free
+        context.task = None
         self.running -= 1
         self.served += 1
         if context.held:
@@ -316,10 +301,8 @@ class Dispatcher(Counts):
             context.held = 0
         if self._calls:
             self._calls.pop(id(context), None)
-        seen, context.observation = (
-            context.observation,
-            None,
-        )  # which may have an error, whose frames have the context
+        seen = context.observation
+        context.observation = None  # it may have an error, whose frames have the context
         if seen is not None:
             seen.end()
         context.finish()

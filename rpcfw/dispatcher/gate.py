@@ -1,7 +1,7 @@
-"""What strangers learn of requests that are refused before there is a call: nothing but that they are strangers.
+"""Hides from callers without a login why their requests are refused.
 
-Why a request does not fit says what the server has, and what it takes. So where a middleware checks who calls, it is
-asked first. That takes a task of its own, which no call that fits pays for.
+The reason tells which methods the server has, and what they take. So where a middleware checks who calls, it is asked
+first, in a task of its own. Calls that are not refused do without it.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ Admit = Callable[[Call], Awaitable[Any]]
 """Raises RpcError for a caller who may not make the call. A middleware that checks who calls has it as `admit`."""
 
 _TELLING: Final = (Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
-"""Errors with these say what there is."""
+"""Errors with these codes tell what the server has."""
 _MAX_ASKED: Final = 1000
-"""Callers that are looked at, at a time."""
+"""The number of callers that are checked at a time."""
 _PATIENCE_S: Final = 10.0
 
 
 class Gate:
-    """Asks who may learn why a request is refused.
+    """Decides who may learn why a request is refused.
 
     Args:
         middleware: of the server; the first that checks who calls is asked.
@@ -34,7 +34,7 @@ class Gate:
         self._admit: Admit | None = next(
             (wrap.admit for wrap in middleware if callable(getattr(wrap, "admit", None))), None
         )
-        self._asked: set[asyncio.Task[None]] = set()
+        self._asked: set[asyncio.Task[RpcError]] = set()
 
     def is_open_to(self, error: RpcError) -> bool:
         """Whether everybody may learn of an error."""
@@ -49,25 +49,37 @@ class Gate:
             send: is called once, perhaps at once.
         """
         if len(self._asked) >= _MAX_ASKED:
-            busy = "more requests that do not fit are looked at than this server bears; try again later"
+            busy = "too many refused requests are being checked on this server; try again later"
             send(RpcError(Code.RESOURCE_EXHAUSTED, busy, executed=False))
             return
-        task = asyncio.get_running_loop().create_task(self._ask(call, error, send))
+        task = asyncio.get_running_loop().create_task(self._ask(call, error))
         self._asked.add(task)
-        task.add_done_callback(self._asked.discard)
+
+        def answer(task: asyncio.Task[RpcError]) -> None:
+            if task not in self._asked:  # the server has ended
+                return
+            self._asked.remove(task)
+            if task.cancelled():  # perhaps by a handler that cancels all tasks
+                send(RpcError(Code.CANCELLED, "the check of who calls was cancelled", executed=False))
+            else:
+                send(task.result())
+
+        task.add_done_callback(answer)
 
     def close(self) -> None:
-        """Look at nobody any more."""
-        for task in self._asked:
+        """End all checks."""
+        asked, self._asked = self._asked, set()
+        for task in asked:
             task.cancel()
 
-    async def _ask(self, call: Call, error: RpcError, send: Callable[[RpcError], None]) -> None:
+    async def _ask(self, call: Call, error: RpcError) -> RpcError:
+        """What the caller is told."""
         assert self._admit is not None
         try:
             async with asyncio.timeout(_PATIENCE_S):
                 await self._admit(call)
         except RpcError as refusal:
-            error = refusal
-        except Exception:  # an authenticator of the user's, whose error its calls tell
-            error = RpcError(Code.UNAUTHENTICATED, "it cannot be known who calls", executed=False)
-        send(error)
+            return refusal
+        except Exception:  # the user's authenticator has failed
+            return RpcError(Code.UNAUTHENTICATED, "it cannot be known who calls", executed=False)
+        return error

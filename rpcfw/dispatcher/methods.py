@@ -1,4 +1,4 @@
-"""The methods of a server, as its protocols call them: the user's code with the middleware around it."""
+"""The methods of a server, as protocols call them: the user's code with the middleware around it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 from rpcfw.call import Call, Direct, Handler, Middleware, chain, enter_call, serving
 from rpcfw.codec import Encoded, encode_value
 from rpcfw.dispatcher.context import ServerContext
-from rpcfw.dispatcher.result_error import result_error
+from rpcfw.dispatcher.result_error import no_stream_error, result_error
 from rpcfw.exits import ends_process, ordinary
 from rpcfw.method_codec import MethodCodec
 
@@ -24,23 +24,13 @@ class ServedMethod:
         codec: its messages, as rpcfw's own protocol sends them.
         handler: answers its calls, middleware included.
         function: the coroutine function to call, where nothing but that is to be done.
-        is_plain: one message in, one message out, nothing to be seen to on the way.
+        is_plain: one message in, one message out, without streams.
         guarded: middleware stands before the handler and may refuse a call; `ServerContext.begun` tells if it did.
         written: the handler without middleware.
     """
 
-    __slots__ = (
-        "codec",
-        "decode_record",
-        "encode",
-        "function",
-        "guarded",
-        "handler",
-        "is_plain",
-        "path",
-        "spec",
-        "written",
-    )
+    __slots__ = ("codec", "decode_record", "encode", "function", "guarded", "handler", "is_plain", "path",
+                 "spec", "written")  # fmt: skip
 
     def __init__(self, codec: MethodCodec, handler: Handler, middleware: Sequence[Middleware] = ()) -> None:
         self.codec = codec
@@ -93,6 +83,8 @@ class ServedMethod:
         """The items of a result that is a stream, as plain values. Read it within `contextlib.aclosing`."""
         plan = self.codec.items_out
         assert plan is not None, f"{self.spec.path} does not reply with a stream"
+        if not hasattr(result, "__aiter__"):
+            raise no_stream_error(self.codec, self.written, result)
         try:
             async for item in result:
                 try:
@@ -130,7 +122,7 @@ class _Items:
 
 
 def _noting_begin(handler: Handler) -> Handler:
-    """The handler, noting that it has been reached: what a middleware refuses before has surely never run.
+    """The handler, which notes that it was reached. A call that a middleware refuses before that has not run.
 
     A middleware may run it in a task of its own, where `sys.exit` would end the event loop.
     """
@@ -139,12 +131,12 @@ def _noting_begin(handler: Handler) -> Handler:
     async def begin(call: Call) -> Any:
         served = serving()
         changed = call is not served
-        if changed:  # it is what a middleware has made of it, and the handler is to see that
-            if call.exchange is None and served is not None:
-                call = msgspec.structs.replace(call, exchange=served.exchange)
+        if changed:  # a middleware has changed the call, and the handler is to get the changed one
+            if call.server_context is None and served is not None:
+                call = msgspec.structs.replace(call, exchange=served.server_context)
             enter_call(call)
-        if isinstance(call.exchange, ServerContext):
-            call.exchange.begun = True
+        if isinstance(call.server_context, ServerContext):
+            call.server_context.begun = True
         try:
             result = await (function(*call.arguments) if function is not None else handler(call))
             return _Items(call, result) if changed and hasattr(result, "__aiter__") else result

@@ -1,7 +1,7 @@
-"""What a handler raises, and what its caller is told of it: the one place where the two meet.
+"""Decides what a caller is told of the exception that a handler has raised.
 
-A declared error is told as itself. Whatever else a handler raises becomes an `RpcError`; its text and traceback leave
-the server only in dev mode. How either travels, the protocol knows.
+A declared error is sent as itself. Any other exception becomes an `RpcError`; its text and traceback leave the server
+only in dev mode. How either is sent is up to the protocol.
 """
 
 from __future__ import annotations
@@ -21,12 +21,18 @@ logger = logging.getLogger("rpcfw")
 
 _PLAIN = (str, int, float, type(None))
 _FOR_RETRIES = ("retry_after_s", "waited_s")
-"""Details that tell a caller whether there is sense in calling again."""
+"""Details that tell a caller whether it may call again."""
 
 
 def is_refusal(error: BaseException) -> TypeGuard[RpcError]:
-    """Whether an error says that the call may be made again."""
-    return isinstance(error, RpcError) and error.executed is False
+    """Whether a call that ended with this before its handler began may be made again.
+
+    Not where a middleware says that it has done the work itself, nor where a call that it made has failed: that one may
+    have run.
+    """
+    if not isinstance(error, RpcError):
+        return False
+    return error.executed is False or (error.executed is None and error.origin is Origin.LOCAL)
 
 
 def is_redirect(error: BaseException) -> TypeGuard[Redirect]:
@@ -46,7 +52,7 @@ def told(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
 
 
 def untellable(codec: MethodCodec, error: BaseException, problem: Exception) -> RpcError:
-    """What the caller is told of an error that fails itself when it is looked at."""
+    """What the caller is told of an error whose text or fields cannot be read."""
     what = f"{codec.path} failed with {type(error).__name__}, which cannot be told: {type(problem).__name__}"
     logger.error("%s", what, exc_info=problem)
     return RpcError(Code.INTERNAL, what)
@@ -56,7 +62,7 @@ def _told(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
     if is_redirect(error):
         return error
     if isinstance(error, RpcError):  # the handler ran, whatever happened further down
-        # a node that a server further down has named is none of this service
+        # a node that another server has named does not serve this service
         details = {name: value for name, value in error.details.items() if name != REDIRECT_TO}
         own = RpcError(error.code, error.message, details, executed=True)
         return outward(codec.path, own, error, dev=dev)
@@ -81,7 +87,7 @@ def _told(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
 
 
 def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) -> RpcError:
-    """What a server's caller is to have of an error: not where this server's own calls go.
+    """An error as the caller gets it: without the addresses that this server itself calls.
 
     Args:
         path: the method that was called.
@@ -103,7 +109,7 @@ def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) 
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
-    """As what an error arrives at the caller: its own class where that is declared, or the nearest one above it."""
+    """The declared class as which an error is sent: its own, or the nearest base class."""
     if codec.errors:
         for cls in type(error).__mro__:
             declared = codec.errors.get(cls.__name__)
@@ -113,7 +119,7 @@ def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
 
 
 def how_to_declare(error: BaseException) -> str:
-    """What to add to the log of an error that was made to arrive at the caller, and does not; else nothing."""
+    """A hint for the log, where a `ServiceError` was raised that the method does not declare."""
     if not isinstance(error, ServiceError):
         return ""
     name = type(error).__name__

@@ -1,4 +1,4 @@
-"""What a server needs of a protocol: begin to listen, and end."""
+"""What a protocol has to implement so that a server can start and end it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A result that is not what its method declares: what the server's log says of it, and what the caller."""
+"""The errors for results that are not of the declared type: the log gets their values, the caller does not."""
 
 from __future__ import annotations
 
@@ -29,11 +29,24 @@ def result_error(codec: MethodCodec, handler: Handler, error: Exception, result:
     plan, declared = codec.items_out or codec.result, label(codec.spec.result)
     problem = plan.encoding_error(error, result)
     hint = "; does the method end without a `return`?" if result is None else ""
-    told = MessageError(f"{problem}{hint}")
-    told.add_note(f"given by {_source_of(handler)}")
-    logger.error("%s gave what does not fit %s", codec.path, declared, exc_info=told)
+    _log(codec, handler, f"{problem}{hint}", declared)
     message = f"{codec.path}: the result does not fit {declared}: {problem.summary}{hint}"
     return RpcError(Code.INTERNAL, message)
+
+
+def no_stream_error(codec: MethodCodec, handler: Handler, result: Any) -> RpcError:
+    """What to raise when a method that streams has returned something else. Arguments as for `result_error`."""
+    problem = (
+        f"the result must be an async iterator, not {type(result).__name__}; write `async def` with a `yield`"
+    )
+    _log(codec, handler, problem, "a stream")
+    return RpcError(Code.INTERNAL, f"{codec.path}: {problem}")
+
+
+def _log(codec: MethodCodec, handler: Handler, problem: str, declared: str) -> None:
+    error = MessageError(problem)
+    error.add_note(f"returned by {_source_of(handler)}")
+    logger.error("%s returned a value that does not fit %s", codec.path, declared, exc_info=error)
 
 
 def _source_of(handler: Any) -> str:

@@ -1,4 +1,4 @@
-"""Named aliases: `type Json = ...`, and its older spelling by `TypeAliasType`."""
+"""Resolves named type aliases: `type Json = ...`, and the older `TypeAliasType`."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from rpcfw.hints.variables import bind, completed, substitute
 
 
 def is_alias(declared: Any) -> bool:
-    """Whether a type is a named alias, with or without arguments. Typing and typing_extensions have a class each."""
+    """Whether a type is a named alias, with or without arguments, of typing or of typing_extensions."""
     return type(get_origin(declared) or declared).__name__ == "TypeAliasType"
 
 
 def aliased(declared: Any) -> Any:
-    """The type that a named alias stands for. Raises UnresolvedAnnotation when it names what cannot be found."""
+    """The type that a named alias stands for. Raises UnresolvedAnnotation for an unknown name in it."""
     alias = get_origin(declared) or declared
     bindings = bind(alias.__type_params__, get_args(declared))
     return completed(substitute(_value_of(alias), bindings))
@@ -32,7 +32,7 @@ def _value_of(alias: Any) -> Any:
 
 
 def _written(alias: Any, names: dict[str, Any]) -> Any:
-    """The value as it stands there. A `type` statement is evaluated now, and finds names in its module alone."""
+    """The unresolved value of an alias. Python evaluates a `type` statement now, with the names of its module alone."""
     while True:
         try:
             return alias.__value__

@@ -1,8 +1,7 @@
-"""Annotations resolved to types: forward references, classes declared inside functions, bound type variables.
+"""Resolves the annotations of functions and classes to types.
 
-Nothing here judges whether a type can be sent (see `interface`). It exists beside `typing.get_type_hints` because that
-one cannot see the locals of a function, does not bind type variables, does not look under `if TYPE_CHECKING:`, and does
-not say which annotation failed.
+Unlike `typing.get_type_hints`, it sees the locals of a function, binds type variables, finds imports under `if
+TYPE_CHECKING:`, and says which annotation failed. Whether a type can be sent is decided in `interface`.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ NO_NAMES: Final[Namespace] = MappingProxyType({})
 
 
 def namespace_of(frame: FrameType | None) -> Namespace:
-    """The locals visible where a class is being declared: those of class bodies around it and of their function."""
+    """The local names at the declaration of a class: those of the class bodies around it and of their function."""
     names: dict[str, Any] = {}
     while frame is not None and frame.f_locals is not frame.f_globals:
         names = {**frame.f_locals, **names}
@@ -33,7 +32,7 @@ def namespace_of(frame: FrameType | None) -> Namespace:
 
 
 def function_hints(function: Callable[..., Any], namespace: Namespace, bindings: Bindings) -> dict[str, Any]:
-    """The types of a function's parameters and, under "return", of its result.
+    """The types of a function's parameters, and of its result under "return".
 
     Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
     """
@@ -47,10 +46,10 @@ def function_hints(function: Callable[..., Any], namespace: Namespace, bindings:
 def class_hints(
     cls: type, arguments: tuple[Any, ...] = (), namespace: Namespace = NO_NAMES
 ) -> dict[str, Any]:
-    """The types of a class's fields, inherited ones first, with its type variables bound to `arguments`.
+    """The types of a class's fields, inherited ones first, with the type variables bound to `arguments`.
 
-    A class keeps its resolved annotations, as if they had not been postponed, where others could not resolve them:
-    codecs read them later, when the locals of a function are gone.
+    If others could not resolve the annotations, the class gets the resolved ones: codecs read them later, when the
+    locals of a function are gone.
 
     Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
     """
@@ -67,7 +66,7 @@ def class_hints(
 
 
 def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
-    """The types of the fields that a class itself defines, its type variables open."""
+    """The types of the fields that a class itself defines, with unbound type variables."""
     module = sys.modules.get(definer.__module__)
     scope = Scope(definer, {**definer.__dict__, **(module.__dict__ if module else {})}, namespace)
     found = dict(scope.resolve(written))
@@ -79,12 +78,12 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
 
 
 def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
-    """The classes that define the fields of a class, each with the annotations that are its own."""
+    """The classes that define the fields of a class, each with its own annotations."""
     if not typing.is_typeddict(cls):
         for definer in reversed(cls.__mro__):
             yield definer, inspect.get_annotations(definer)
         return
-    # A TypedDict has none of its bases in its mro, but their annotations among its own.
+    # A TypedDict does not have its bases in its mro, but it has copies of their annotations.
     inherited: list[Mapping[str, Any]] = []
     for parent in cls.__dict__.get("__orig_bases__", ()):
         origin = get_origin(parent) or parent
@@ -97,10 +96,10 @@ def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
 
 
 _as_written: MutableMapping[type, Mapping[str, Any]] = weakref.WeakKeyDictionary()
-"""The annotations that classes had before they were replaced by resolved ones."""
+"""The original annotations of classes whose annotations were replaced by resolved ones."""
 
 
 def _keep(cls: type, resolved: Mapping[str, Any]) -> None:
-    """Give a class resolved annotations in place of those that it was written with."""
+    """Replace annotations of a class by resolved ones."""
     _as_written.setdefault(cls, cls.__annotations__)
     cls.__annotations__ = {**cls.__annotations__, **resolved}

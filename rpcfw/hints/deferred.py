@@ -1,7 +1,7 @@
-"""Names that a module imports under `if TYPE_CHECKING:`, imported when an annotation needs them.
+"""Imports names that a module only imports under `if TYPE_CHECKING:`, when an annotation needs them.
 
-Two files of models that refer to each other are written so, as they could not import each other otherwise. By the time
-a service is declared both have been read, so the import that was left out succeeds.
+Two modules whose classes refer to each other are written like that, to avoid an import cycle. When a service is
+declared, both have been loaded, so the import succeeds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 
 def import_deferred(module: str, name: str) -> Any:
-    """What a name means to a type checker in a module that imports it for type checkers only.
+    """The value of a name that a module only imports for type checkers.
 
     Raises:
         LookupError: the module has no such import.
@@ -32,13 +32,13 @@ def import_deferred(module: str, name: str) -> Any:
 
 
 def file_of(module: str) -> str:
-    """The file of a module, or its name where it has none."""
+    """The file of a module, or its name if it has no file."""
     return getattr(sys.modules.get(module), "__file__", None) or module
 
 
 @functools.lru_cache(maxsize=1024)
 def _deferred_imports(module: ModuleType) -> Mapping[str, ast.stmt]:
-    """The statements by the names that they give."""
+    """The import statements under `if TYPE_CHECKING:`, by the names they define."""
     try:
         tree = ast.parse(inspect.getsource(module))
     except (OSError, TypeError, SyntaxError):

@@ -1,4 +1,4 @@
-"""What the names in an annotation mean where it is written, and what to say of those that mean nothing."""
+"""Evaluates annotations with the names that are visible at their declaration, and explains unknown ones."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from rpcfw.hints.deferred import file_of, import_deferred
 from rpcfw.hints.variables import is_settled
 
 Namespace = Mapping[str, Any]
-"""Names that annotations may use beyond those of their module: the locals of the functions around a declaration."""
+"""The locals of the functions around a declaration, which its annotations may use."""
 
 
 class UnresolvedAnnotation(Exception):
-    """An annotation names something that cannot be found. The message says which, and how to fix it."""
+    """An annotation has an unknown name. The message says which one and how to fix it."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)
@@ -23,7 +23,7 @@ class UnresolvedAnnotation(Exception):
 
 
 class Scope:
-    """What the annotations of a declaration may name. Locals count only for what was declared inside a function."""
+    """The names that the annotations of a declaration may use. Locals only count for declarations in a function."""
 
     def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
         self._module: str = declared.__module__
@@ -31,10 +31,10 @@ class Scope:
         variables = {variable.__name__: variable for variable in getattr(declared, "__type_params__", ())}
         self._names = {**names, **inside, **variables}
         self.is_wider = bool(inside)
-        """Whether it has names that others do not find, who look into the module alone."""
+        """Whether it has names that are not in the module, so that other libraries do not find them."""
 
     def resolve(self, annotations: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-        """The types by their names. Raises UnresolvedAnnotation."""
+        """Resolve annotations; gives each name with its type. Raises UnresolvedAnnotation."""
         for name, annotation in annotations.items():
             try:
                 yield name, self._evaluate(annotation)
@@ -56,7 +56,7 @@ class Scope:
                 raise UnresolvedAnnotation(name, message) from error
 
     def _evaluate(self, annotation: Any) -> Any:
-        with contextlib.suppress(Exception):  # typing says below what is wrong
+        with contextlib.suppress(Exception):  # get_type_hints below has the better error
             found = eval(annotation, self._names) if isinstance(annotation, str) else annotation
             if is_settled(found):
                 return found

@@ -1,6 +1,6 @@
-"""Type variables: what they are bound to where a generic class is used, and what they stand for where they are not.
+"""Binds type variables of generic classes, and replaces unbound ones by their default, constraints or bound.
 
-Nothing here reads annotations (see `annotations`); it works on types that are resolved.
+It works on resolved types; `annotations` resolves them.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 Bindings = Mapping[Any, Any]
-"""Type variables to the types they stand for."""
+"""Maps type variables to types."""
 
 
 def class_bindings(cls: type, arguments: tuple[Any, ...] = ()) -> dict[type, Bindings]:
-    """What the type variables of a class and of each of its generic bases stand for."""
+    """The bindings of the type variables of a class and of each of its generic bases."""
     found: dict[type, Bindings] = {}
     pending: list[tuple[Any, tuple[Any, ...]]] = [(cls, arguments)]
     while pending:
@@ -33,22 +33,23 @@ def class_bindings(cls: type, arguments: tuple[Any, ...] = ()) -> dict[type, Bin
 
 
 def substitute(hint: Any, bindings: Bindings) -> Any:
-    """The type with its type variables replaced; those without a binding stay."""
+    """Replace the type variables in a type. Those without a binding remain."""
     if not bindings:
         return hint
     if isinstance(hint, TypeVar):
         return bindings.get(hint, hint)
     parameters = getattr(hint, "__parameters__", ())
     if not parameters or (isinstance(hint, type) and not hasattr(hint, "__pydantic_generic_metadata__")):
-        return hint  # to pydantic a model with arguments is a class too: `Page[T]` is `Page`
+        return hint  # in pydantic, a model with arguments is a class too: `Page[T]` is `Page`
     generic: Any = hint
     return generic[tuple(bindings.get(parameter, parameter) for parameter in parameters)]
 
 
 def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
-    """The type with what its open type variables stand for: their default, their constraints or their bound.
+    """Replace the unbound type variables in a type by their default, their constraints or their bound.
 
-    A generic class without arguments gets them. Variables that stand for nothing stay open, as do those in `left_open`.
+    A generic class without arguments gets them. Variables that have none of these remain, and so do those in
+    `left_open`.
     """
     if isinstance(hint, TypeVar):
         return hint if hint in left_open else _meaning_of(hint)
@@ -64,14 +65,14 @@ def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
 
 
 def is_settled(hint: Any) -> bool:
-    """Whether a type surely has no forward reference, no type variable and no class without its arguments in it."""
+    """Whether a type certainly contains no forward reference, type variable or generic class without arguments."""
     if isinstance(hint, type) and not isinstance(hint, types.GenericAlias):
         return not _parameters_of(hint)
-    return hint in (Any, Ellipsis) if get_origin(hint) is None else _is_settled(_Same(hint))
+    return hint in (Any, Ellipsis) if get_origin(hint) is None else _is_settled(_ByIdentity(hint))
 
 
-class _Same:
-    """A type as a key that only itself is equal to: unions are equal in any order, and keep their own."""
+class _ByIdentity:
+    """A cache key that compares a type by identity, since unions are equal in any order of their members."""
 
     __slots__ = ("hint",)
 
@@ -82,17 +83,17 @@ class _Same:
         return id(self.hint)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and other.hint is self.hint
+        return isinstance(other, _ByIdentity) and other.hint is self.hint
 
 
 @functools.lru_cache(maxsize=4096)
-def _is_settled(same: _Same) -> bool:
-    """Large unions stand in many methods of an interface, and are looked through once."""
-    return get_origin(same.hint) is not collections.abc.Callable and all(map(is_settled, parts_of(same.hint)))
+def _is_settled(key: _ByIdentity) -> bool:
+    """Cached, as a large union may occur in many methods of an interface."""
+    return get_origin(key.hint) is not collections.abc.Callable and all(map(is_settled, parts_of(key.hint)))
 
 
 def parts_of(hint: Any) -> tuple[Any, ...]:
-    """The types that a type is composed of: those in its brackets, without the metadata of an Annotated."""
+    """The types in the brackets of a type, without the metadata of Annotated."""
     origin = get_origin(hint)
     if origin is Annotated:
         return (hint.__origin__,)
@@ -100,7 +101,7 @@ def parts_of(hint: Any) -> tuple[Any, ...]:
 
 
 def rebuilt(hint: Any, parts: tuple[Any, ...]) -> Any:
-    """The same form of type with other parts: `list[int]` and `(str,)` give `list[str]`."""
+    """The same type with other parts: `list[int]` and `(str,)` give `list[str]`."""
     if parts == parts_of(hint):
         return hint
     origin: Any = get_origin(hint)
@@ -112,11 +113,9 @@ def rebuilt(hint: Any, parts: tuple[Any, ...]) -> Any:
 
 
 def _with_all_arguments(hint: Any, cls: Any, given: tuple[Any, ...]) -> Any:
-    """A generic class with an argument for each of its variables; the hint itself where there is nothing to add."""
+    """A generic class with an argument for each of its variables; the unchanged hint if there is nothing to add."""
     parameters = _parameters_of(cls)
-    if not parameters or hasattr(
-        cls, "__pydantic_validator__"
-    ):  # pydantic knows what its variables stand for
+    if not parameters or hasattr(cls, "__pydantic_validator__"):  # pydantic binds the variables itself
         return hint
     bindings = bind(parameters, given)
     arguments = tuple(bindings.get(parameter, parameter) for parameter in parameters)
@@ -124,11 +123,12 @@ def _with_all_arguments(hint: Any, cls: Any, given: tuple[Any, ...]) -> Any:
 
 
 def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
-    """What the variables of a generic type stand for, later ones perhaps for types made of those before."""
+    """Bind the variables of a generic type to arguments. The default of a variable may contain earlier variables."""
     bindings: dict[Any, Any] = {}
     for index, parameter in enumerate(parameters):
         argument = given[index] if index < len(given) else _meaning_of(parameter)
-        if argument is getattr(parameter, "__default__", parameter):  # Python puts it in as it was written
+        # Python inserts a default without binding it.
+        if argument is getattr(parameter, "__default__", parameter):
             argument = substitute(argument, bindings)
         if argument is not parameter:
             bindings[parameter] = argument
@@ -136,7 +136,7 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
 
 
 def _meaning_of(variable: Any) -> Any:
-    """What a variable stands for where nothing is bound to it; the variable itself if that is nothing."""
+    """What an unbound variable stands for; the variable itself if it has no default, constraints or bound."""
     if getattr(variable, "has_default", bool)():
         found = variable.__default__
     elif getattr(variable, "__constraints__", ()):
@@ -152,6 +152,6 @@ def _meaning_of(variable: Any) -> Any:
 
 
 def _parameters_of(cls: Any) -> tuple[Any, ...]:
-    """The type variables of a class; none for anything else."""
+    """The type variables of a class; empty for anything else."""
     found = getattr(cls, "__parameters__", ())
     return found if isinstance(found, tuple) else ()  # the class of unions has a descriptor of this name

@@ -12,10 +12,10 @@ from rpcfw.interface.declare import (
     specs_of,
 )
 from rpcfw.interface.decorated import blocking_of, is_async, mark_blocking
-from rpcfw.interface.describer import Schema
 from rpcfw.interface.fit import misfit
 from rpcfw.interface.markers import Marker, check_handled
 from rpcfw.interface.schema import schema_of, service_schema
+from rpcfw.interface.schema_types import Schema
 from rpcfw.interface.spec import REQUIRED, CallKind, MethodSpec, Offload, Parameter, ServiceSpec
 
 __all__ = [

@@ -1,30 +1,27 @@
-"""What a client and a server of different versions can exchange in the calls of one method.
+"""Which values a client and a server can exchange if their versions of a method differ.
 
-Neither is known to be the newer one. So what the client sends is judged by what the server reads, and what the server
-sends back by what the client reads, each in its own direction; the other direction of a type does not matter. What two
-versions are to each other over time is in `compatibility`.
+Neither side is known to be newer. Arguments are compared from the client to the server, and results from the server to
+the client; the opposite direction of each does not matter. Changes from an old to a new version are judged in
+`compatibility`.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
-from typing import Any
 
 from rpcfw.interface.comparison import Comparison
 from rpcfw.interface.drift import Effect, Fit
 from rpcfw.interface.members import Owner
-
-Schema = Mapping[str, Any]
+from rpcfw.interface.schema_types import Schema
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refusal:
-    """Something that one side sends and the other refuses.
+    """Something that one side may send and the other refuses.
 
     Attributes:
         text: what it is, and which side refuses it.
-        value: as errors show it, where it is a single value.
+        value: the value as errors show it, if it is a single one.
     """
 
     text: str
@@ -36,9 +33,9 @@ class Agreement:
     """What the two sides can exchange.
 
     Attributes:
-        obstacles: why no call can be made; empty where calls can be.
-        refused_by_server: what of the arguments and of the client's stream the server refuses.
-        refused_by_client: what of the results, of the server's stream and of its errors the client refuses.
+        obstacles: reasons why no call is possible; empty if calls are possible.
+        refused_by_server: parts of the arguments and of the client's stream that the server refuses.
+        refused_by_client: parts of the results, of the server's stream and of its errors that the client refuses.
     """
 
     obstacles: tuple[str, ...] = ()
@@ -47,19 +44,19 @@ class Agreement:
 
 
 def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
-    """Compare a method as its server describes it with the same as its client knows it.
+    """Compare the server's version of a method with the client's.
 
     Args:
-        server: the schema of the method there.
-        client: and here.
-        comparison: of the definitions there, as the old version, with those here.
+        server: the method's schema on the server.
+        client: the method's schema on the client.
+        comparison: compares the server's definitions, as the old version, with the client's.
     """
     if server["kind"] != client["kind"]:
         return Agreement((f"the server has it as {server['kind']}, and this client as {client['kind']}",))
     sent = [*comparison.parameters(_plain(server), _plain(client), Owner("", "parameter"))]
     for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
         sent += comparison.types(theirs["type"], ours["type"], ours["name"])
-    # A result that can be read only where it is None is no result.
+    # If only None can be read, results are useless.
     received = [*comparison.types(server["result"], client["result"], "the result", none_suffices=False)]
     known = {error["name"]: error["type"] for error in client["raises"]}
     for error in server["raises"]:
@@ -75,7 +72,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
 
 
 class _Refusals:
-    """What a reader refuses of what a writer sends, each told once."""
+    """Collects what a reader refuses of a writer's messages, without duplicates."""
 
     def __init__(self, writer: str, reader: str) -> None:
         self._writer, self._reader = writer, reader

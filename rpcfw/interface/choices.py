@@ -1,4 +1,4 @@
-"""Types of few values, enums and Literals: which values they have on the wire."""
+"""Schemas of types with a fixed set of values: enums and Literals."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import enum
 from typing import Any
 
 from rpcfw.errors import InterfaceError
-
-Schema = dict[str, Any]
+from rpcfw.interface.schema_types import Schema
 
 
 def describe_enum(cls: type[enum.Enum], where: str) -> Schema:
-    """The schema of an enum. Raises InterfaceError, which begins with `where`."""
+    """The schema of an enum. Raises InterfaceError with a message that starts with `where`."""
     values = [member.value for member in cls]
     if not values or not (all(type(v) is str for v in values) or all(type(v) is int for v in values)):
         raise InterfaceError(
@@ -23,7 +22,7 @@ def describe_enum(cls: type[enum.Enum], where: str) -> Schema:
 
 
 def describe_literal(values: tuple[Any, ...], where: str) -> list[Schema]:
-    """The schemas of a Literal's values: one for all of them, and one for None. Raises InterfaceError."""
+    """The schemas of a Literal: one for its values, and one for None. Raises InterfaceError."""
     for value in values:
         if isinstance(value, enum.Enum | bytes):
             raise InterfaceError(
@@ -35,7 +34,7 @@ def describe_literal(values: tuple[Any, ...], where: str) -> list[Schema]:
 
 
 def with_one_literal(members: list[Schema]) -> list[Schema]:
-    """Members of a union with all Literals in one, but for values that a member beside them allows anyway."""
+    """Merge all Literals in a union into one, without values that another member allows anyway."""
     rest: list[Schema] = []
     values: list[Any] = []
     for member in members:

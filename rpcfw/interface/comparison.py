@@ -1,12 +1,12 @@
-"""Where two versions of a type drifted apart: by what the wire shows of them, so that a renamed class is no drift.
+"""Comparing the types of two versions. Only what the wire shows counts, so renaming a class changes nothing.
 
-Classes are compared in pairs, each pair once for all the types and methods that lead to it.
+Classes are compared in pairs. Each pair is compared once, however many types and methods use it.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from rpcfw.interface.constraints import constraint_drift
@@ -21,19 +21,18 @@ from rpcfw.interface.members import (
 )
 from rpcfw.interface.notation import spell
 from rpcfw.interface.readable import fit_of
+from rpcfw.interface.schema_types import Definitions, Schema
 from rpcfw.interface.unions import member_key
 
-Schema = Mapping[str, Any]
-Definitions = Mapping[str, Schema]
-
 Found = tuple[Drift, bool]
-"""A drift, and whether every message has the part that drifted. What stands beside other members of a union, or may be
-absent, can be done without."""
+"""A difference, and whether it affects every message. One in a union member or in an optional field does not."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Differences:
-    """What differs in one type or class, and the pairs of classes named there, which are not looked into."""
+    """The differences in one type or class, and the pairs of classes that it refers to, which are compared
+    separately.
+    """
 
     drifts: list[Found] = dataclasses.field(default_factory=list)
     classes: list[tuple[tuple[str, str], bool]] = dataclasses.field(default_factory=list)
@@ -48,8 +47,8 @@ class Comparison:
 
     Args:
         old: the definitions of the old version.
-        new: and those of the new one.
-        constraints: whether both say which constraints there are.
+        new: the definitions of the new version.
+        constraints: whether both schemas contain constraints.
     """
 
     def __init__(self, old: Definitions, new: Definitions, *, constraints: bool = True) -> None:
@@ -58,20 +57,20 @@ class Comparison:
         self._classes: dict[tuple[str, str], _Differences] = {}
 
     def types(self, old: Schema, new: Schema, path: str, *, none_suffices: bool = True) -> Iterator[Found]:
-        """The drifts between two types and in all classes within.
+        """The differences between two types, including all classes that they use.
 
         Args:
             old: the type in the old version.
-            new: and in the new one.
-            path: where they are declared.
-            none_suffices: whether messages can do without a type beside which only None is allowed.
+            new: the type in the new version.
+            path: where it is declared.
+            none_suffices: whether messages are still useful if only None can be read.
         """
         found = _Differences()
         self._types(old, new, path, found, none_suffices=none_suffices)
         return self._with_classes(found)
 
     def parameters(self, old: Sequence[Schema], new: Sequence[Schema], owner: Owner) -> Iterator[Found]:
-        """The drifts between the parameters of two methods and in all classes within."""
+        """The differences between the parameters of two methods, including all classes that they use."""
         found = _Differences()
         self._members(by_name(old, new), owner, found)
         return self._with_classes(found)
@@ -171,7 +170,9 @@ class Comparison:
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
 
     def _pair_relatives(self, before: dict[Any, Schema], after: dict[Any, Schema]) -> None:
-        """Put members under one key that changed what they go by: numbers of another kind, classes with another tag."""
+        """Match union members that changed how they are recognised, such as int and float, or classes with a new
+        tag.
+        """
         gone, come = (
             [key for key in one if key not in other] for one, other in ((before, after), (after, before))
         )
@@ -239,7 +240,10 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 
 
 def _tags(old: Schema, new: Schema) -> Drift | None:
-    """What became of the tag of a class where it stands alone: a map is read without its tag, and with one too many."""
+    """The difference in the tags of two classes outside a union.
+
+    A map can be read without a tag, and with an unknown one.
+    """
     tags: list[Any] = [old.get("tag"), new.get("tag")]
     if tags[0] == tags[1]:
         return None
@@ -269,7 +273,7 @@ def _unexpected(name: str) -> Effect:
 
 
 def _about(forward: Fit, backward: Fit) -> str:
-    """What comes of a change of types, for a person who makes it."""
+    """Explain the effect of a changed type to the person who changes it."""
     if forward is backward is Fit.NONE:
         return "neither version reads what the other sends; add a new field instead"
     if forward is Fit.NONE:

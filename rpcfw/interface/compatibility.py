@@ -1,24 +1,23 @@
-"""What changed between two versions of an interface, and whether old and new sides still understand each other.
+"""Comparing two versions of an interface: what changed, and whether old and new sides still understand each other.
 
-Works on schemas alone, so that one side may be a stored file. A change is safe only if it is so both ways: old clients
-with new servers and new clients with old servers, since during a deployment both exist. What a client and a server that
-have met can exchange is in `agreement`.
+Only schemas are compared, so one side may be a stored file. A change is safe only in both directions: old clients with
+new servers and new clients with old servers, since both exist during a deployment. What a connected client and server
+can exchange is decided in `agreement`.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from rpcfw.interface.comparison import Comparison
 from rpcfw.interface.drift import Drift
 from rpcfw.interface.members import Owner
-
-Schema = Mapping[str, Any]
+from rpcfw.interface.schema_types import Schema
 
 _MAX_USERS: Final = 5
-"""Methods that are named for a message that all of them use."""
+"""Number of methods to name for a message that they all use."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -27,10 +26,10 @@ class Change:
 
     Attributes:
         path: what changed: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
-        kind: the sort of change in a few words, such as "parameter added".
+        kind: the kind of change in a few words, such as "parameter added".
         breaking: whether messages that are sent today fail between an old and a new side.
-        message: the path, what changed, why that breaks or does not, and how to fix it.
-        warning: whether something else is lost or refused between them, such as a value that only the new side knows.
+        message: the path, what changed, its effect, and how to fix it.
+        warning: whether something else is lost or refused, such as a value that only the new side knows.
     """
 
     path: str
@@ -41,10 +40,10 @@ class Change:
 
 
 def compare(old: Schema, new: Schema) -> list[Change]:
-    """The changes from one version of a service (or of a single type) to another, in the order of the interface.
+    """List the changes between two versions of a service (or of a single type), in the order of the interface.
 
     Args:
-        old: what `service_schema` (or `schema_of`) gave for the old version.
+        old: the result of `service_schema` (or `schema_of`) for the old version.
         new: the same for the new version.
     """
     definitions = old["definitions"], new["definitions"]
@@ -56,7 +55,7 @@ def compare(old: Schema, new: Schema) -> list[Change]:
 
 
 def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
-    """The changes from one set of services to another, matched by their names."""
+    """List the changes between two sets of services, which are matched by name."""
     before, after = ({schema["service"]: schema for schema in schemas} for schemas in (old, new))
     changes: list[Change] = []
     for name, schema in before.items():
@@ -70,7 +69,7 @@ def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
 
 
 def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
-    """Drifts told once each, with the methods that use what drifted."""
+    """Convert drifts to changes, without duplicates, and name the methods that are affected."""
     users: dict[Drift, dict[str, None]] = {}
     for user, drift in found:
         users.setdefault(drift, {})[user] = None
@@ -94,7 +93,9 @@ def _service(old: Schema, new: Schema, comparison: Comparison) -> Iterator[tuple
         text = f"the service is now named {new['service']}: neither side finds the other; keep the name"
         yield "", Drift(name, "service renamed", text, at_least="breaking")
     if new["version"] != old["version"]:
-        text = f"the version was {old['version']} and is now {new['version']}; it is told, not compared"
+        text = (
+            f"the version was {old['version']} and is now {new['version']}; versions are shown, not compared"
+        )
         yield "", Drift(name, "version changed", text)
     for key, method in old["methods"].items():
         path = f"{name}.{key}"
@@ -118,7 +119,7 @@ def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iter
     if old["oneway"] != new["oneway"]:
         was, now = ("one-way", "answered") if old["oneway"] else ("answered", "one-way")
         text = (
-            f"the call was {was} and is now {now}: each client goes by its own, but over UDP a server drops "
+            f"the call was {was} and is now {now}: each client uses its own setting, but over UDP a server drops "
             "calls that it does not know as one-way"
         )
         yield Drift(path, "oneway changed", text, at_least="warning")
@@ -126,13 +127,14 @@ def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iter
     yield from _drifts(comparison.types(old["result"], new["result"], f"{path}.return"))
     yield from _raises(old["raises"], new["raises"], path, comparison)
     if old["timeout_s"] != new["timeout_s"]:
-        text = f"timeout_s was {old['timeout_s']} and is now {new['timeout_s']}: each client goes by its own"
+        text = f"timeout_s was {old['timeout_s']} and is now {new['timeout_s']}: each client uses its own"
         yield Drift(path, "timeout changed", text)
     if old["idempotent"] != new["idempotent"]:
         text = (
-            "the method is idempotent now: new clients may call again after a failure, old servers must bear it"
+            "the method is idempotent now: new clients may call again after a failure, old servers must tolerate that"
             if new["idempotent"]
-            else "the method is no longer idempotent: old clients still call again after a failure; mind them"
+            else "the method is no longer idempotent: old clients still call again after a failure; make sure "
+            "that this does no harm"
         )
         yield Drift(path, "idempotent changed", text)
 
@@ -147,7 +149,8 @@ def _parameters(old: list[Schema], new: list[Schema], path: str, comparison: Com
     names = [[parameter["name"] for parameter in parameters] for parameters in (before, after)]
     if [name for name in names[0] if name in names[1]] != [name for name in names[1] if name in names[0]]:
         text = (
-            "the order of the parameters changed: the wire goes by name, but Python calls by position do not"
+            "the order of the parameters changed: arguments are sent by name, but Python calls by position are "
+            "affected"
         )
         yield Drift(path, "parameters reordered", text)
 

@@ -1,7 +1,7 @@
-"""Constraints on values (`le=100`, `pattern`, `tz`): from annotations into schemas, and compared between two versions.
+"""Constraints on values (`le=100`, `pattern`, `tz`): reading them from annotations, and comparing two versions.
 
-They are read from what stands in `Annotated`: `msgspec.Meta`, annotated_types, pydantic's `Field`. All of these name a
-constraint alike, so none of the libraries is asked. The codecs enforce them.
+They come from the metadata of `Annotated`: `msgspec.Meta`, annotated_types, pydantic's `Field`. All of these use the
+same attribute names, so none of the libraries is imported. The codecs enforce the constraints.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from rpcfw.interface.defaults import NotPlain, plain
 from rpcfw.interface.drift import FINE, Drift, Effect, Fit
-
-Schema = Mapping[str, Any]
+from rpcfw.interface.libraries import if_loaded
+from rpcfw.interface.schema_types import Schema
 
 _BOUNDS: Final = ("gt", "ge", "lt", "le")
 _LENGTHS: Final = ("min_length", "max_length")
@@ -26,19 +26,20 @@ _HELD_BY: Final[Mapping[str, tuple[str, ...]]] = {
     "pattern": ("str",),
     "tz": ("datetime", "time"),
 }
-"""The kinds of types that each constraint is about."""
+"""The kinds of types to which each constraint applies."""
 _BESIDE: Final[Mapping[str, tuple[str, ...]]] = {"gt": ("ge",), "ge": ("gt",), "lt": ("le",), "le": ("lt",)}
-"""Bounds that say something about each other."""
+"""Pairs of bounds that limit the same side."""
 
 
 def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:
-    """The constraints among what annotates a type, as plain data by name."""
+    """The constraints in the metadata of a type, by name, as plain data."""
     found: dict[str, Any] = {}
     for item in metadata:
-        inner = getattr(item, "metadata", None)  # of pydantic's FieldInfo
+        inner = getattr(item, "metadata", None)  # pydantic's FieldInfo has a list of metadata
         if isinstance(inner, list):
             found |= constraints_in(inner)
-        elif type(item).__name__ == "Timezone":  # of annotated_types, where None stands for no offset
+        # its tz is None for a time without an offset
+        elif isinstance(item, if_loaded("annotated_types", "Timezone")):
             found["tz"] = item.tz is not None
         elif not isinstance(item, type | re.Pattern):
             found |= dict(_constraints_of(item))
@@ -58,16 +59,16 @@ def _constraints_of(item: Any) -> Iterator[tuple[str, Any]]:
             continue
 
 
-def constrained(schema: dict[str, Any], constraints: Mapping[str, Any]) -> dict[str, Any]:
-    """A type with constraints, which only those of its members take that they are about."""
+def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any]:
+    """Add constraints to a type. In a union, only members of a suitable kind get them."""
     if schema["kind"] == "union":
         return {**schema, "members": [constrained(member, constraints) for member in schema["members"]]}
     held = {name: value for name, value in constraints.items() if schema["kind"] in _HELD_BY[name]}
-    return {**schema, "constraints": {**schema.get("constraints", {}), **held}} if held else schema
+    return {**schema, "constraints": {**schema.get("constraints", {}), **held}} if held else dict(schema)
 
 
 def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
-    """What changed about the constraints of a type that is otherwise the same."""
+    """The difference between the constraints of two types that are otherwise the same."""
     before, after = _comparable(old), _comparable(new)
     if before == after:
         return None
@@ -91,7 +92,7 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
 
 
 def _comparable(schema: Schema) -> dict[str, Any]:
-    """The constraints of a type, those of an int with the bounds that are in."""
+    """The constraints of a type. For an int, exclusive bounds are converted to inclusive ones."""
     constraints = dict(schema.get("constraints", {}))
     if schema["kind"] == "int":
         for bound, inclusive, step in (("gt", "ge", 1), ("lt", "le", -1)):
@@ -101,7 +102,7 @@ def _comparable(schema: Schema) -> dict[str, Any]:
 
 
 def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    """Whether values that keep to `given` may break one of `wanted`."""
+    """Whether values that satisfy `given` may violate one of `wanted`."""
     return any(not _is_met(name, value, given) for name, value in wanted.items())
 
 

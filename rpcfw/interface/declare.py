@@ -1,7 +1,6 @@
-"""The decorators that make a class a service, and the way back from a class to its description.
+"""The decorators that declare a service, and the functions that find the description of a declared class.
 
-What a class declares is read once, here, when it is decorated; afterwards nothing looks at annotations again. The
-judging of a method is in `signature`, that of types in `schema`.
+Annotations are read once, when the class is decorated. Methods are checked in `signature`, types in `describer`.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+_-]*")
 RESERVED = ("service", "with_options")
-"""What every stub has for itself, so that no remote method can be called so."""
+"""Attributes that every stub has itself, so no remote method can have these names."""
 _ANCESTORS: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
 
 
@@ -49,11 +48,11 @@ def service(name: Any = None, /, *, version: str = "1.0") -> Any:
         class Orders(Protocol): ...
 
     Args:
-        name: the name on the wire, dotted identifiers; the name of the class unless given.
-        version: of the interface, as people number it; told to callers, not compared.
+        name: the name on the wire: identifiers joined by dots. By default the name of the class.
+        version: of the interface. Callers can see it, but it is not compared.
 
     Raises:
-        InterfaceError: the class breaks a rule; the message says which, where, and how to mend it.
+        InterfaceError: the class breaks a rule. The message says which one, where, and how to fix it.
     """
     if isinstance(name, type):
         return _declare(name, name.__name__, version, sys._getframe(1))
@@ -69,6 +68,9 @@ def service(name: Any = None, /, *, version: str = "1.0") -> Any:
     return declare
 
 
+@overload
+def method(function: F, /) -> F: ...
+@overload
 def method(
     *,
     timeout_s: float | None = None,
@@ -77,24 +79,39 @@ def method(
     raises: Sequence[type[Exception]] = (),
     offload: Offload | None = None,
     name: str | None = None,
-) -> Callable[[F], F]:
-    """Set options of a remote method.
+) -> Callable[[F], F]: ...
+def method(  # noqa: PLR0913  # an option each
+    function: Any = None,
+    /,
+    *,
+    timeout_s: float | None = None,
+    idempotent: bool = False,
+    oneway: bool = False,
+    raises: Sequence[type[Exception]] = (),
+    offload: Offload | None = None,
+    name: str | None = None,
+) -> Any:
+    """Set options of a remote method. Without options, the parentheses are optional.
 
     Args:
-        timeout_s: seconds a call may take unless the caller says otherwise; more than 0, at most 42,949.
-        idempotent: calling twice does the same as calling once, so a failed call may be tried again.
-        oneway: the caller does not wait, and learns neither of success nor of failure.
-        raises: errors that arrive at the caller as themselves; all others arrive as RpcError.
-        offload: where code that blocks runs; a plain ``def`` runs in a thread unless told otherwise.
-        name: the method's name on the wire, if not the one it has here.
+        function: the method, if the decorator is used without parentheses.
+        timeout_s: how many seconds a call may take, unless the caller sets another timeout; more than 0, at most
+            42,949.
+        idempotent: calling twice has the same effect as calling once, so a failed call may be retried.
+        oneway: the caller gets no reply, and does not learn whether the call succeeded.
+        raises: errors that arrive at the caller as the same class; all others arrive as RpcError.
+        offload: where blocking code runs; by default, a plain ``def`` runs in a thread.
+        name: the method's name on the wire, if it differs from the one in Python.
     """
     options = MethodOptions(timeout_s, idempotent, oneway, raises, offload, name)
+    if isinstance(function, str):
+        raise InterfaceError(f"@rpcfw.method({function!r}): options go by name; write name={function!r}")
 
     def attach_options(function: F) -> F:
         attach(function, options)
         return function
 
-    return attach_options
+    return attach_options if function is None else attach_options(function)
 
 
 def idempotent(function: F) -> F:
@@ -104,15 +121,15 @@ def idempotent(function: F) -> F:
 
 
 def local(function: F) -> F:
-    """Keep a public method of a service to its own process: it is no part of the interface."""
+    """Exclude a public method from the service, so that it cannot be called remotely."""
     attach(function, MethodOptions(local=True))
     return function
 
 
 def spec_of(thing: Any) -> ServiceSpec:
-    """The description of a service, from its class, a subclass, an instance of either, or the description itself.
+    """Find the description of a service, given its class, a subclass, an instance of either, or the description itself.
 
-    Raises InterfaceError when none of its classes is decorated.
+    Raises InterfaceError if no class is decorated.
     """
     if isinstance(thing, ServiceSpec):
         return thing
@@ -126,9 +143,9 @@ def spec_of(thing: Any) -> ServiceSpec:
 
 
 def specs_of(thing: Any) -> list[ServiceSpec]:
-    """All services of a class or an instance: what `spec_of` finds, then those of further interfaces it derives from.
+    """All services of a class or an instance: first the one that `spec_of` finds, then those of other base classes.
 
-    An interface that another one of them extends is part of that.
+    An interface that another one extends is not listed separately.
     """
     found = {(first := spec_of(thing)).name: first}
     taken: set[type] = set()
@@ -141,9 +158,9 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
 
 
 def offload_of(method: MethodSpec, implementation: Any) -> Offload:
-    """Where a method of an implementation runs: as its own ``@method(offload=...)`` says, then as the interface says.
+    """Where a method of an implementation runs. Its own ``@method(offload=...)`` counts first, then the interface's.
 
-    Where neither says anything, a plain ``def`` that is not a stream runs in a thread, as it may block.
+    If neither is set, a plain ``def`` that returns no stream runs in a thread, as it may block.
     """
     function = _written(implementation, method.attribute)
     blocking = blocking_of(function)
@@ -158,9 +175,9 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
 
 
 def _written(implementation: Any, attribute: str) -> Any:
-    """A method as it stands in the class, or in the object where that has its own.
+    """A method as it is stored in the class, or in the object if that has one of its own.
 
-    The class comes first: a look into an object's `__dict__` makes Python slower at its attributes from then on.
+    The class is checked first, because reading an object's `__dict__` makes attribute access slower from then on.
     """
     function = inspect.getattr_static(type(implementation), attribute, None)
     if function is not None and getattr(getattr(implementation, attribute), "__func__", None) is function:
@@ -169,7 +186,7 @@ def _written(implementation: Any, attribute: str) -> Any:
 
 
 def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
-    """A service as an object implements it: with the markers of its class, the same description where it has none."""
+    """The description of a service with the markers that the implementing class adds."""
     cls: Any = type(implementation)
     return _implemented_spec(spec, cls)
 
@@ -208,7 +225,8 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         spec = read_method(name, declared)
         if declared.attribute in RESERVED:
             raise declared.fault(
-                f"every stub has {declared.attribute!r} for itself; rename the method, and keep its name on the wire "
+                f"every stub has an attribute {declared.attribute!r} itself; rename the method, and keep its "
+                f"name on the wire "
                 f"with @rpcfw.method(name={declared.attribute!r})"
             )
         if spec.name in methods:
@@ -273,7 +291,7 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
 
 
 def _check_types(declared: Declaration, spec: MethodSpec, describer: Describer) -> None:
-    """Describe each type on its own first, so that the error about one names the parameter it belongs to."""
+    """Describe each type separately first, so that errors name the parameter."""
     for parameter in spec.parameters:
         try:
             described = describer.describe(parameter.type)

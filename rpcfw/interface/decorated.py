@@ -1,4 +1,4 @@
-"""What a method is beneath its decorators, partials and callable objects, as far as these tell."""
+"""Finding the function behind decorators, partials and callable objects."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _BLOCKING = "__rpcfw_blocking__"
 
 
 def is_async(method: Any) -> bool:
-    """Whether a method is a coroutine function, itself or beneath decorators that used `functools.wraps`.
+    """Whether a method is a coroutine function, also behind decorators that use `functools.wraps`.
 
-    A call of such a decorator gives a coroutine although it is a plain ``def``.
+    Such a decorator may be a plain ``def`` that returns a coroutine.
     """
     seen: set[int] = set()
     while id(method) not in seen:
         seen.add(id(method))
-        called = type(method).__call__ if callable(method) else None  # of an object
+        called = type(method).__call__ if callable(method) else None  # for a callable object
         if inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(called):
             return True
         method = method.func if isinstance(method, functools.partialmethod) else method
@@ -30,7 +30,9 @@ def is_async(method: Any) -> bool:
 
 
 def function_of(method: Any) -> FunctionType | None:
-    """The function beneath what binds to an instance as a function does, such as that of `functools.cache`."""
+    """The function behind an object that binds to instances like a function, such as the result of
+    `functools.cache`.
+    """
     binds = (
         callable(method) and not isinstance(method, type | staticmethod) and hasattr(type(method), "__get__")
     )
@@ -39,16 +41,19 @@ def function_of(method: Any) -> FunctionType | None:
 
 
 def mark_blocking(method: Any, function: Callable[..., Any], offload: Offload) -> None:
-    """Note of a coroutine function that it only has a plain one run elsewhere, which a server can do by itself."""
+    """Note that a coroutine function only runs a plain function elsewhere.
+
+    A server can then run that function directly.
+    """
     setattr(method, _BLOCKING, (method, function, offload))
 
 
 def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
-    """What `mark_blocking` has noted, the function bound as the method is; None for any other method."""
+    """The plain function that `mark_blocking` has noted, bound like the method; None for any other method."""
     noted: tuple[Any, Any, Offload] | None = getattr(method, _BLOCKING, None)
     if noted is None:
         return None
     marked, function, offload = noted
-    if marked is not getattr(method, "__func__", method):  # a decorator around it has copied the note
+    if marked is not getattr(method, "__func__", method):  # another decorator has copied the attribute
         return None
     return (function.__get__(method.__self__) if hasattr(method, "__self__") else function), offload

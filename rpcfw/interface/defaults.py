@@ -1,7 +1,4 @@
-"""Default values: as plain data for a schema, and whether one obviously does not fit its type.
-
-Only looks at values; what they are the defaults of is known to `schema`.
-"""
+"""Default values: converting them to plain data for schemas, and checking that they fit their types."""
 
 from __future__ import annotations
 
@@ -36,11 +33,11 @@ _SCALAR_CLASSES = (type(None), bool, int, float, str, bytes, *_AS_TEXT)
 
 
 class NotPlain(Exception):
-    """A value has no description as plain data that would be the same in every process."""
+    """A value cannot be described as plain data that is the same in every process."""
 
 
 def plain(value: Any) -> Any:
-    """A default as JSON-able data, the same in every process. Raises NotPlain where there is none."""
+    """Convert a default to plain data, the same in every process. Raises NotPlain if that is not possible."""
     if value is UNKNOWN:
         raise NotPlain
     if value is None or isinstance(value, bool):
@@ -68,7 +65,7 @@ def plain(value: Any) -> Any:
 
 
 def fits(value: Any, schema: Mapping[str, Any], definitions: Mapping[str, Mapping[str, Any]]) -> bool:
-    """False where a default surely has another type than declared; what is hard to tell is taken to fit."""
+    """False if a default clearly does not fit the declared type. In doubt it fits."""
     if value is REQUIRED or value is UNKNOWN:
         return True
     kind = schema["kind"]

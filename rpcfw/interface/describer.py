@@ -1,7 +1,7 @@
-"""Types to schemas: what each declared type is on the wire, and the refusal of those that cannot be serialized.
+"""Describing types: converts each declared type to its schema, and refuses types that cannot be serialized.
 
-Message classes are told apart by `shape`, members of unions by `unions`. No codec library is asked, yet what is
-accepted here is what the codecs can carry.
+The fields of classes are found in `shape`, and union members are told apart in `unions`. No codec library is imported,
+but exactly those types are accepted that the codecs support.
 """
 
 from __future__ import annotations
@@ -14,29 +14,27 @@ from collections.abc import Sequence
 from typing import Any, get_args, get_origin
 
 from rpcfw.errors import InterfaceError
-from rpcfw.hints import Namespace, UnresolvedAnnotation, aliased, is_alias
+from rpcfw.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
 from rpcfw.interface.choices import describe_enum, describe_literal, with_one_literal
 from rpcfw.interface.constraints import constrained, constraints_in
 from rpcfw.interface.defaults import NotPlain, fits, plain
-from rpcfw.interface.kinds import ARRAYS, KEYS, MAPS, SETS, scalar_kind, without_annotations
+from rpcfw.interface.kinds import KEYS, scalar_kind, without_annotations
 from rpcfw.interface.pydantic_types import kind_in_model, rules_in_model
-from rpcfw.interface.refusals import full_label, label, mend_for
+from rpcfw.interface.refusals import fix_for, full_label, label
+from rpcfw.interface.schema_types import Schema
 from rpcfw.interface.shape import Shape, UnfitMessage, shape_of
 from rpcfw.interface.spec import REQUIRED
 from rpcfw.interface.unions import settle
 
-Schema = dict[str, Any]
-"""A description made of dict, list, str, int, float, bool and None; every type is a dict with a "kind"."""
-
 _MOST_OPEN = 20
-"""A generic type that holds itself with other arguments each time never ends; so deep it may be nested in itself."""
+"""How deeply a generic type may be nested in itself. With different arguments each time, it would never end."""
 
 
 class Describer:
-    """Describes types and collects the definitions they share.
+    """Describes types and collects the definitions that they share.
 
-    Classes become entries of `definitions` and references to them, so that a type may hold itself. Call `finish` after
-    the last `describe`: only then is all known that tells the members of unions apart.
+    A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive. Call
+    `finish` after the last `describe`: union members can be checked only when all classes are known.
     """
 
     def __init__(self, namespace: Namespace) -> None:
@@ -44,7 +42,7 @@ class Describer:
         self._namespace = namespace
         self._owners: dict[str, tuple[type, tuple[Any, ...]]] = {}
         self._engines: dict[str, str] = {}
-        self._unions: list[tuple[str, Schema]] = []
+        self._unions: list[tuple[str, dict[str, Any]]] = []
         self._defaults: list[tuple[str, Any, Schema]] = []
         self._known: dict[Any, Schema] = {}
         self._expanding: list[Any] = []
@@ -53,28 +51,28 @@ class Describer:
         self._in_model = False
 
     def finish(self) -> dict[str, Schema]:
-        """The definitions, once all unions and defaults have been checked. Raises InterfaceError."""
+        """Check all unions and defaults, and return the definitions. Raises InterfaceError."""
         for path, union in self._unions:
             problem = settle(union, self.definitions, self._engines)
             if problem:
                 raise InterfaceError(f"{_at(path)}{problem}")
         for path, default, schema in self._defaults:
             if not fits(default, schema, self.definitions):
-                mend = "write `| None` after the type" if default is None else "change one of the two"
+                fix = "write `| None` after the type" if default is None else "change one of the two"
                 raise InterfaceError(
-                    f"{_at(path)}the default {default!r} does not fit the declared type; {mend}"
+                    f"{_at(path)}the default {default!r} does not fit the declared type; {fix}"
                 )
         self._unions.clear()
         self._defaults.clear()
         return self.definitions
 
     def describe(self, declared: Any, path: str = "") -> Schema:
-        """The schema of one type, which is not to be changed. Raises InterfaceError naming the culprit by its path."""
+        """The schema of one type. Do not modify it. Raises InterfaceError naming the unsuitable part by its path."""
         if self._expanding or self._around or self._in_model:
             return self._describe(declared, path)
         try:
             known = self._known.get(declared)
-        except TypeError:  # not hashable: what stands in an Annotated may be anything
+        except TypeError:  # not hashable, because the metadata of an Annotated may be any object
             return self._describe(declared, path)
         if known is None:
             known = self._known[declared] = self._describe(declared, path)
@@ -111,11 +109,11 @@ class Describer:
         return self._class(target, arguments, declared, path)
 
     def expect_default(self, default: Any, schema: Schema) -> None:
-        """Have `finish` check that a default fits a type described before."""
+        """Have `finish` check that a default fits a type that was described before."""
         self._defaults.append(("", default, schema))
 
     def describe_error(self, error: type[Exception]) -> Schema:
-        """The schema of a declared error: its fields, or the plain values it was raised with."""
+        """The schema of a declared error: its fields, or the arguments that it was raised with."""
         if dataclasses.is_dataclass(error):
             return self.describe(error)
         return {"kind": "array", "items": {"kind": "any"}}
@@ -127,7 +125,7 @@ class Describer:
         return described
 
     def _inside(self, declared: Any, path: str) -> Schema:
-        """Describe what a collection holds, where an alias may occur again."""
+        """Describe the items of a collection. An alias may be recursive here."""
         outside = self._expanding, self._around
         self._expanding, self._around = [], [*self._around, *self._expanding]
         described = self.describe(declared, path)
@@ -164,9 +162,7 @@ class Describer:
     def _union(self, arguments: tuple[Any, ...], path: str) -> Schema:
         members = [self.describe(argument, path) for argument in arguments]
         if object in arguments:
-            raise InterfaceError(
-                f"{_at(path)}a union with object takes anything at all; write Any instead of it"
-            )
+            raise InterfaceError(f"{_at(path)}a union with object accepts any value; write Any instead")
         return self._join(members, path)
 
     def _join(self, members: Sequence[Schema], path: str) -> Schema:
@@ -178,7 +174,7 @@ class Describer:
         flat = with_one_literal([*(part for part in parts if part["kind"] != "null"), *nulls[:1]])
         if len(flat) == 1:
             return flat[0]
-        union: Schema = {"kind": "union", "members": flat}
+        union: dict[str, Any] = {"kind": "union", "members": flat}
         self._unions.append((path, union))
         return union
 
@@ -190,15 +186,17 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Describe what only stands for another type, and so has no definition that it could refer back to.
+        """Describe a type that stands for another one, such as an alias. It has no definition to which it could refer
+        back.
 
-        Where it holds itself in a collection, its schema says that anything may follow there; codecs look further.
+        If it contains itself in a collection, its schema allows any value there. The codecs check those values too.
         """
         if declared in self._around:
             return {"kind": "any"}
         if declared in self._expanding:
             raise InterfaceError(
-                f"{_at(path)}{label(declared)} stands for itself; write what it holds, as in `list[{label(declared)}]`"
+                f"{_at(path)}{label(declared)} is defined as itself; write what it contains, as in "
+                f"`list[{label(declared)}]`"
             )
         self._enter(declared)
         self._expanding.append(declared)
@@ -208,13 +206,13 @@ class Describer:
         return described
 
     def _enter(self, declared: Any) -> None:
-        """Note that a type is being described, from whose parts it may be reached again."""
+        """Record that the description of a type has started, to notice when it contains itself."""
         origin = get_origin(declared) or declared
         self._open.append(origin)
         if self._open.count(origin) > _MOST_OPEN:
             raise InterfaceError(
-                f"{label(origin)} holds itself with other arguments each time, and so has no end; "
-                "use the same arguments inside"
+                f"{label(origin)} contains itself with other arguments each time, and so never ends; use the "
+                f"same arguments inside"
             )
 
     def _class(self, cls: type, arguments: tuple[Any, ...], declared: Any, path: str) -> Schema:
@@ -240,14 +238,14 @@ class Describer:
 
     def _define(self, name: str, shape: Shape, declared: Any, root: str) -> None:
         fields: list[Schema] = []
-        definition: Schema = {"kind": "object", "name": label(declared), "layout": shape.layout}
+        definition: dict[str, Any] = {"kind": "object", "name": label(declared), "layout": shape.layout}
         definition["fields"] = fields
         if shape.tag is not None:
             definition["tag"] = {"field": shape.tag[0], "value": shape.tag[1]}
         if shape.closed:
             definition["closed"] = True
         self._engines[name] = shape.engine
-        self.definitions[name] = definition  # before its fields: they may refer to it
+        self.definitions[name] = definition  # before its fields are described, as they may refer to it
         outside = self._expanding, self._around, self._in_model
         self._expanding, self._around, self._in_model = [], [], shape.engine == "pydantic"
         for field in shape.fields:
@@ -259,7 +257,10 @@ class Describer:
         self._expanding, self._around, self._in_model = outside
 
     def _name(self, cls: type, arguments: tuple[Any, ...]) -> str:
-        """The qualified name of a class; a number tells classes of the same name apart, in the order they are met."""
+        """The qualified name of a class.
+
+        Further classes of the same name get a number, in the order of their appearance.
+        """
         qualified = f"{cls.__module__}.{cls.__qualname__}"
         if arguments:
             qualified += f"[{', '.join(label(argument) for argument in arguments)}]"
@@ -270,11 +271,11 @@ class Describer:
         return name
 
     def _refusal(self, declared: Any, path: str) -> InterfaceError:
-        return InterfaceError(f"{_at(path)}{full_label(declared)} cannot be serialized; {mend_for(declared)}")
+        return InterfaceError(f"{_at(path)}{full_label(declared)} cannot be serialized; {fix_for(declared)}")
 
 
 def describe_default(default: Any) -> Schema:
-    """Whether a value must be sent and, if not, its default as far as plain data can say it."""
+    """Whether a field is required and, if not, its default where plain data can express that."""
     if default is REQUIRED:
         return {"required": True}
     try:

@@ -1,8 +1,8 @@
-"""One difference between two versions of an interface, and what becomes of the messages between them.
+"""A difference between two versions of an interface, and its effect on messages in each direction.
 
-Each direction has its own verdict, since a side may read what the other cannot. `compatibility` tells drifts by time,
-for two versions of which one is newer, and `agreement` by side, for a client and a server of which neither is known to
-be. Where drifts are found is in `comparison` and `members`.
+One side may read what the other cannot, so each direction is judged separately. `compatibility` reports drifts between
+an old and a new version; `agreement` reports them between a client and a server, of which neither is known to be newer.
+Drifts are found in `comparison` and `members`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 
 class Fit(enum.IntEnum):
-    """How much of what one side sends the other one reads."""
+    """How much of what one side may send the other side can read."""
 
     NONE = 0
     SOME = 1
@@ -22,12 +22,12 @@ class Fit(enum.IntEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Effect:
-    """What becomes of the messages that one side writes and the other reads.
+    """The effect on the messages that one side writes and the other reads.
 
     Attributes:
-        fit: how many of them are read.
-        text: why not all, with ``{writer}`` and ``{reader}`` for the two sides.
-        value: the value that is refused, as errors show it, where it is a single one.
+        fit: how many of them can be read.
+        text: why not all, with ``{writer}`` and ``{reader}`` in place of the two sides.
+        value: the refused value as errors show it, if it is a single one.
     """
 
     fit: Fit = Fit.ALL
@@ -45,12 +45,12 @@ class Drift:
     """One difference.
 
     Attributes:
-        path: where it is: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
-        kind: the sort of change in a few words, such as "field added".
-        text: what changed from the old version to the new one, what that means, and how to fix it.
-        forward: what the new version makes of the old one's messages.
-        backward: what the old version makes of the new one's.
-        at_least: a level that the effects do not show, where a value is lost without an error.
+        path: what differs: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
+        kind: the kind of change in a few words, such as "field added".
+        text: the change from the old to the new version, its effect, and how to fix it.
+        forward: the effect on messages from the old version to the new one.
+        backward: the effect on messages from the new version to the old one.
+        at_least: the minimum level, for changes that lose a value without an error.
     """
 
     path: str
@@ -62,7 +62,7 @@ class Drift:
 
     @property
     def level(self) -> Level:
-        """Breaking is what stops messages that are sent today; a warning, what only new messages can run into."""
+        """Breaking if messages that are sent today fail. A warning if only new kinds of messages can fail."""
         if self.forward.fit is not Fit.ALL or self.backward.fit is Fit.NONE or self.at_least == "breaking":
             return "breaking"
         return "warning" if self.backward.fit is Fit.SOME else self.at_least

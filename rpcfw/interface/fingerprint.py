@@ -1,10 +1,10 @@
-"""A fingerprint of a method's schema: equal on both sides of the wire exactly when nothing there has drifted.
+"""Fingerprints of methods: equal on both sides of a connection exactly if the wire format of the method is the same.
 
-The names of classes, the order of fields sent by name, docs, constraints, the values of defaults and options that one
-side keeps to itself are left out, because the wire does not show them. Which fields share a class does count.
+What the wire does not show is left out: names of classes, the order of fields that are sent by name, docs, constraints,
+values of defaults, and options that concern one side only. But it does count which fields share a class.
 
-Fields that are sent by their places have a second fingerprint, of their names: the wire does not show these either, but
-means something else when they change.
+Fields that are sent by position have a second fingerprint, of their names. The wire does not show these either, but a
+changed name means that a value is understood differently.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ import dataclasses
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-Schema = Mapping[str, Any]
+from rpcfw.interface.schema_types import Schema
 
 _MAX_FRAGMENTS: Final = 4
-"""Of one class: mostly it is met in one order."""
+"""Of one class. Most classes are always reached in the same order."""
 
 
 class _Seen(NamedTuple):
-    """Stands in JSON for the number of a class that was met before."""
+    """A placeholder in the JSON for the number of a class that was written before."""
 
     name: str
 
@@ -31,7 +31,9 @@ _Parts = list[str | _Seen]
 
 
 class Fingerprint(NamedTuple):
-    """16 hex digits over what the wire shows, and over the names of fields sent by their places ("" without any)."""
+    """16 hex digits for the wire format, and 16 for the names of fields that are sent by position (empty if there are
+    none).
+    """
 
     whole: str
     places: str
@@ -39,12 +41,12 @@ class Fingerprint(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Fragment:
-    """What a class became once, and becomes again wherever the same classes in it have been met before.
+    """The JSON of a class, which can be used again if the same classes were written before it.
 
     Attributes:
-        parts: its JSON.
-        first_met: the classes that are met here first, in their order.
-        known: those that were met before.
+        parts: the JSON.
+        first_met: the classes that are first written here, in their order.
+        known: the classes that were written before.
     """
 
     parts: tuple[str | _Seen, ...]
@@ -55,9 +57,9 @@ class _Fragment:
 class Fingerprints:
     """Fingerprints of the methods of one service, which share their definitions.
 
-    The JSON that is hashed has no names of classes: each class is written out where a method first meets it, and goes
-    by a number from there on. What a method names itself is written once for all methods, since large interfaces often
-    have one union in all of them.
+    The hashed JSON contains no class names. A class is written in full where a method first uses it, and by a number
+    afterwards. The types that a method names directly are cached for all methods, since large interfaces often use one
+    union in all of them.
     """
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
@@ -68,7 +70,7 @@ class Fingerprints:
         """The fingerprints of a method, given its schema."""
         seen: dict[str, int] = {}
         parameters = [
-            # The parameter that streams is sent item by item, so its name is not.
+            # The name of the client's stream is not sent, only its items.
             self._type(parameter["type"], seen) if parameter.get("stream") else self._named(parameter, seen)
             for parameter in sorted(method["parameters"], key=_name)
         ]
@@ -102,7 +104,7 @@ class Fingerprints:
                 if in_class
                 else self._shared(name, lambda: self._class(name, seen), seen)
             )
-        if kind == "union" and not in_class:  # the same one for all methods that name it
+        if kind == "union" and not in_class:  # often the same union in many methods
             return self._shared(id(schema), lambda: self._type(schema, seen, in_class=True), seen)
         if kind in ("union", "tuple"):
             members = schema["members" if kind == "union" else "items"]
@@ -162,7 +164,7 @@ def _list(items: Iterable[_Parts]) -> _Parts:
 
 
 def _joined(parts: _Parts) -> _Parts:
-    """Parts with as few texts as there can be."""
+    """Join adjacent texts."""
     joined: _Parts = []
     texts: list[str] = []
     for part in parts:

@@ -1,11 +1,10 @@
-"""Builtin types, and the kind of value that each is on the wire.
+"""The built-in types, and the kind that each has in a schema.
 
-What is composed of others is described in `describer`, enums and Literals in `choices`.
+Types that contain others are described in `describer`, enums and Literals in `choices`.
 """
 
 from __future__ import annotations
 
-import collections.abc
 import datetime
 import decimal
 import uuid
@@ -31,10 +30,7 @@ _SCALARS: dict[Any, str] = {
     uuid.UUID: "uuid",
 }
 KINDS = frozenset({*_SCALARS.values(), "array", "enum", "map", "ref", "set", "tuple", "union"})
-"""Each "kind" that a type can have."""
-ARRAYS = (list, collections.abc.Sequence, collections.abc.MutableSequence, collections.abc.Collection)
-SETS = (set, frozenset, collections.abc.Set, collections.abc.MutableSet)
-MAPS = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
+"""All values that the "kind" of a type can have."""
 KEYS = (
     "any",
     "bool",
@@ -52,15 +48,15 @@ KEYS = (
 
 
 def scalar_kind(declared: Any) -> str | None:
-    """The kind of a builtin type of single values; None for any other."""
+    """The kind of a built-in scalar type; None for any other type."""
     try:
         return _SCALARS.get(declared)
-    except TypeError:  # not hashable: an Annotated with such metadata inside
+    except TypeError:  # not hashable, because of the metadata in an Annotated
         return None
 
 
 def without_annotations(declared: Any) -> tuple[Any, list[Any]]:
-    """A type without what annotates or names it, and the annotations, the outermost last."""
+    """Remove Annotated and NewType from a type. Returns the rest and the metadata, the outermost last."""
     metadata: list[Any] = []
     while True:
         if get_origin(declared) is Annotated:

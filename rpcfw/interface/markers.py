@@ -1,15 +1,17 @@
-"""Markers: data that a decorator leaves on a method, for code that wraps, routes or describes its calls.
+"""Markers: data that a decorator attaches to a method, for code that wraps, routes or describes its calls.
 
-Login rules, transaction schemes and HTTP verbs are markers. Here they are attached and collected; what one means is the
-business of the code that asks a `MethodSpec` for it.
+Login rules, transaction schemes and HTTP verbs are markers. This module attaches and collects them. Their meaning is
+defined by the code that reads them from a `MethodSpec`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import inspect
 import json
 from collections.abc import Callable, Iterable, Sequence
+from types import FunctionType
 from typing import Any, ClassVar, TypeVar, dataclass_transform
 
 from rpcfw.errors import InterfaceError
@@ -22,7 +24,7 @@ T = TypeVar("T", bound=Callable[..., Any])
 
 @dataclass_transform(kw_only_default=False, frozen_default=True, field_specifiers=(dataclasses.field,))
 class Marker:
-    """Base of decorators that leave data on a method: annotate fields, and put an instance above the method.
+    """Base class for decorators that attach data to a method. Declare fields, and use an instance as the decorator.
 
         class Tcc(rpcfw.Marker):
             confirm: str
@@ -33,14 +35,14 @@ class Marker:
 
         rpcfw.spec_of(Orders).methods["place"].marker(Tcc)  # Tcc(confirm='confirm_order')
 
-    A subclass becomes a dataclass. An instance above a class, below ``@rpcfw.service``, marks all methods that have no
-    marker of its kind themselves.
+    A subclass becomes a dataclass. An instance above a class, but below ``@rpcfw.service``, marks all methods that have
+    no marker of the same kind themselves.
 
     Args:
-        schema_name: shown under this name by reflection and in schema files, which then need plain values; a marker
-            without one stays in its process.
-        middleware: as one would write it, where the marker is of no use without. A server that serves such a method
-            needs a middleware with the marker's class in its `handles`, and is refused otherwise.
+        schema_name: the marker's name in reflection and in schema files, which allow plain values only. Without a name,
+            a marker is not visible to other processes.
+        middleware: example code for the middleware that the marker needs. A server refuses a marked method if no
+            middleware has the marker's class in its `handles`.
     """
 
     schema_name: ClassVar[str] = ""
@@ -57,7 +59,7 @@ class Marker:
         dataclasses.dataclass(unsafe_hash=True)(cls)
 
     def __call__(self, marked: T, /) -> T:
-        """Mark a method, or all methods of a class. Raises InterfaceError for what can bear no marker."""
+        """Mark a method, or all methods of a class. Raises InterfaceError if the object cannot be marked."""
         target: Any = marked
         if isinstance(target, type) and SERVICE_ATTRIBUTE in vars(target):
             raise InterfaceError(
@@ -74,9 +76,9 @@ class Marker:
         return marked
 
     def described(self) -> dict[str, Any]:
-        """The marker as a schema has it. Raises InterfaceError for a value that JSON does not have."""
+        """The marker as plain data. Raises InterfaceError for a value that JSON does not support."""
         try:
-            values = json.loads(json.dumps(dataclasses.asdict(self)))  # type: ignore[call-overload]  # see above
+            values = json.loads(json.dumps(dataclasses.asdict(self)))  # type: ignore[call-overload]  # a dataclass
         except (TypeError, ValueError) as error:
             raise InterfaceError(
                 f"{self!r} is shown in schemas, which hold plain values only: {error}; "
@@ -86,23 +88,23 @@ class Marker:
 
 
 def markers_of(attribute: str, *classes: type) -> tuple[Marker, ...]:
-    """The markers of a method as these classes have it, each of which may inherit it; the first says most.
+    """The markers of a method, collected from these classes and their bases. Earlier classes take precedence.
 
-    A marker of a method counts before one of a class, and a nearer one before that of a base, by kind. Of one kind, a
-    method may have several.
+    For each kind of marker, the ones on a method override those on a class, and those on a class override those on its
+    bases. One method may have several of a kind.
     """
     lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
-    functions = [vars(cls)[attribute] for cls in lineage if attribute in vars(cls)]
-    return _nearest(_own(marked) for marked in [*functions, *lineage])
+    of_methods = [_of_method(cls, attribute) for cls in lineage if attribute in vars(cls)]
+    return _nearest([*of_methods, *map(_own, lineage)])
 
 
 def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
-    """Refuse methods with a marker that nobody sees to. Raises InterfaceError.
+    """Raise InterfaceError if a method has a marker that no middleware of the server handles.
 
     Args:
         methods: the `MethodSpec` of each.
-        middleware: of the server. One that sees to markers has their classes in its attribute `handles`, or gives them
-            for a method by `handles_at`.
+        middleware: of the server. Its attribute `handles` lists classes of markers; `handles_at` does so for one
+            method.
     """
     everywhere = tuple(kind for wrap in middleware for kind in getattr(wrap, "handles", ()))
     scoped = [wrap.handles_at for wrap in middleware if hasattr(wrap, "handles_at")]
@@ -111,27 +113,54 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
                 raise InterfaceError(
-                    f"{method.path} has the marker {marker!r}, and this server has nothing that sees to it; give it "
-                    f"middleware=[{marker.middleware}]"
+                    f"{method.path} has the marker {marker!r}, but no middleware of this server handles it: give the "
+                    f"server middleware=[{marker.middleware}]"
                 )
 
 
 def is_marked(function: Any) -> bool:
-    """Whether a marker stands above a function itself."""
+    """Whether a function has a marker itself."""
     return bool(_own(function))
 
 
 def schema_of_markers(markers: Sequence[Marker]) -> dict[str, Any]:
-    """What markers add to the schema of their method: nothing where none has a name there."""
+    """The entry for markers in a method's schema; empty if none has a `schema_name`."""
     shown = [marker.described() for marker in markers if marker.schema_name]
     return {"markers": shown} if shown else {}
 
 
 def _own(marked: Any) -> tuple[Marker, ...]:
-    """The markers that stand above a function or class itself, also beneath decorators that used `functools.wraps`."""
+    """The markers of a function or class itself, also behind decorators that use `functools.wraps`."""
     holder = vars(marked) if isinstance(marked, type) else getattr(marked, "__dict__", {})
     found: tuple[Marker, ...] = holder.get(_ATTRIBUTE, ())
     return found
+
+
+def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
+    """The markers of a method, also below decorators without `functools.wraps`: a lost rule would let everybody in."""
+    outermost = vars(cls)[attribute]
+    found = _own(outermost)
+    for layer in _layers(outermost, f"{cls.__qualname__}.{attribute}", set()):
+        found += tuple(marker for marker in _own(layer) if not any(marker is known for known in found))
+    return found
+
+
+def _layers(wrapper: Any, qualname: str, seen: set[int]) -> list[Any]:
+    """The wrappers from this one down to the function of that name, and that function. Empty if it is not in there."""
+    if id(wrapper) in seen or not hasattr(type(wrapper), "__get__"):  # only descriptors can be methods
+        return []
+    seen.add(id(wrapper))
+    held = list(getattr(wrapper, "__dict__", {}).values())
+    if isinstance(wrapper, FunctionType):
+        if wrapper.__code__.co_qualname == qualname:
+            return [wrapper]
+        for cell in wrapper.__closure__ or ():
+            with contextlib.suppress(ValueError):  # a variable without a value yet
+                held.append(cell.cell_contents)
+    for inner in held:
+        if layers := _layers(inner, qualname, seen):
+            return [wrapper, *layers]
+    return []
 
 
 def _nearest(levels: Iterable[tuple[Marker, ...]]) -> tuple[Marker, ...]:

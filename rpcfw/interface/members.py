@@ -1,32 +1,31 @@
-"""How the fields of a class, or the parameters of a method, drifted apart.
+"""Comparing the fields of a class, or the parameters of a method, between two versions.
 
-Both are values under names, since arguments travel as a map. A class that travels as an array has its values by place.
-The types of what both versions have are compared in `comparison`.
+Both are sent as a map with names, except for classes that are sent as an array: their fields go by position. The types
+of members that exist in both versions are compared in `comparison`.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from rpcfw.interface.drift import FINE, Drift, Effect, Fit, Level
 from rpcfw.interface.notation import spell
+from rpcfw.interface.schema_types import Definitions, Schema
 
-Schema = Mapping[str, Any]
-Definitions = Mapping[str, Schema]
 SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
-"""The members that both versions have, in pairs, those of the old version alone, and those of the new one alone."""
+"""Members in both versions, as pairs; members of the old version only; members of the new version only."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Owner:
-    """What has the members: a method or a class.
+    """The method or class to which the members belong.
 
     Attributes:
-        path: its name, which stands before those of its members.
+        path: its name, which precedes the names of its members.
         noun: what a member is called.
-        closed: whether the old and the new version refuse members that they do not know.
+        closed: whether the old and the new version refuse unknown members.
     """
 
     path: str
@@ -35,7 +34,7 @@ class Owner:
 
 
 def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
-    """Members that go by their names."""
+    """Match members by name."""
     before, after = ({member["name"]: member for member in members} for members in (old, new))
     return (
         [(member, after[name]) for name, member in before.items() if name in after],
@@ -45,7 +44,7 @@ def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
 
 
 def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
-    """Members that go by their places."""
+    """Match members by position."""
     count = min(len(old), len(new))
     return list(zip(old, new, strict=False)), [*old[count:]], [*new[count:]]
 
@@ -53,7 +52,7 @@ def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
 def drifts_of_members(
     members: SortedOut, owner: Owner, definitions: tuple[Definitions, Definitions]
 ) -> Iterator[Drift]:
-    """What came, what went, and what has another default; the types are not compared."""
+    """The members that were added or removed, and changed defaults. Types are not compared."""
     both, gone, come = members
     renamed = _renamed(gone, come, definitions)
     names_before = {new: old for old, new in renamed.items()}
@@ -66,12 +65,12 @@ def drifts_of_members(
 
 
 def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: Schema) -> list[Drift]:
-    """What changed about the names of fields that are sent by their places."""
+    """The differences in the names of fields that are sent by position."""
     names = [[field["name"] for field in version["fields"]] for version in (old, new)]
     moved = [(was["name"], now["name"]) for was, now in pairs if was["name"] != now["name"]]
     if not any(was in names[1] or now in names[0] for was, now in moved):
         text = (
-            "the field was named {!r}, and is sent by its place: each version reads the other's value under its own "
+            "the field was named {!r}, and is sent by position: each version reads the other's value under its own "
             "name, which is right only if both mean the same"
         )
         return [
@@ -80,10 +79,10 @@ def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: S
         ]
     was, now = (", ".join(map(str, version)) for version in names)
     text = (
-        f"the fields were {was} and are now {now}: they are sent by their places, so that one is read as another; keep "
+        f"the fields were {was} and are now {now}: they are sent by position, so that one is read as another; keep "
         "the order, and add fields at the end"
     )
-    told = "{{reader}} reads the fields by their places, as {}, and {{writer}} sends {}"
+    told = "{{reader}} reads the fields by position, as {}, and {{writer}} sends {}"
     effects = Effect(Fit.NONE, told.format(now, was)), Effect(Fit.NONE, told.format(was, now))
     return [Drift(new["name"], "fields reordered", text, *effects)]
 
@@ -91,7 +90,7 @@ def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: S
 def _renamed(
     gone: Sequence[Schema], come: Sequence[Schema], definitions: tuple[Definitions, Definitions]
 ) -> dict[str, str]:
-    """Names that came, by those that went with a member of the same type: the one may be the other, renamed."""
+    """Guess renamed members: those of the same type of which one was removed and the other added."""
     candidates: dict[str, list[str]] = {}
     for member in reversed(come):
         candidates.setdefault(spell(member["type"], definitions[1]), []).append(member["name"])
@@ -133,14 +132,14 @@ def _of_default(old: Schema, new: Schema, owner: Owner) -> Iterator[Drift]:
             yield _drift(owner, new, "default removed", (), "", "warning")
     elif old["required"] and not new["required"]:
         if new.get("may_be_absent"):
-            # Who leaves out what has its default value breaks messages that the old version understood.
+            # A sender that omits default values breaks messages that the old version could read.
             level: Level = "breaking" if "default" in new else "warning"
             yield _drift(owner, new, "default added, absent now", (FINE, left_out), "", level)
         else:
             yield _drift(owner, new, "default added")
     elif not old["required"] and old.get("default", ...) != new.get("default", ...):
         was, now = (repr(member["default"]) if "default" in member else "made anew" for member in (old, new))
-        text = f"the default was {was} and is now {now}: each side goes by its own"
+        text = f"the default was {was} and is now {now}: each side uses its own"
         where_unset = " where nobody has set the field" if owner.noun == "field" else ""
         yield Drift(f"{owner.path}.{new['name']}", "default changed", text + where_unset)
 
@@ -179,14 +178,14 @@ _TEXTS: Final[Mapping[str, Mapping[str, str]]] = {
         "removed, with default": "was removed: old servers fill in its default, new servers ignore it",
         "default removed": "lost its default: new servers refuse calls that leave it out, generated and typed clients "
         "always send it; keep the default",
-        "default added": "got a default: calls that name only what they need fail with old servers, generated "
+        "default added": "got a default: calls that leave it out fail with old servers, generated "
         "and typed clients always send it",
     },
     "field": {
         "added": "was added without a default: messages from the old version lack it; give it a default",
         "added, with default": "was added with a default: the old version ignores it",
-        "added, closed": "was added: the old version refuses fields that it does not know; first let a version "
-        "without that refusal replace it",
+        "added, closed": "was added: the old version refuses fields that it does not know; first replace it by "
+        "a version that accepts them",
         "removed": "was removed: messages from the new version lack it, and the old one requires it; keep it",
         "removed, with default": "was removed: the old version fills in its default",
         "removed, closed": "was removed: the new version refuses it when the old one sends it; keep it",

@@ -1,15 +1,17 @@
-"""Schemas of types in words: `dict[str, Order | None]`, for messages that name a type which only a schema describes."""
+"""Writing schemas of types as Python: `dict[str, Order | None]`.
+
+Used in messages about types that only exist as a schema.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
 
-Schema = Mapping[str, Any]
+from rpcfw.interface.schema_types import Schema
 
 
 def spell(schema: Schema, definitions: Mapping[str, Schema], *, constraints: bool = False) -> str:
-    """A type as a person would write it; with `constraints` as ``Annotated[int, Meta(ge=1)]`` where it has some."""
+    """Write a type as in source code; with `constraints`, as ``Annotated[int, Meta(ge=1)]`` if it has any."""
     spelled = _spell(schema, lambda part: spell(part, definitions, constraints=constraints), definitions)
     if constraints and schema.get("constraints"):
         rules = ", ".join(f"{name}={value!r}" for name, value in schema["constraints"].items())

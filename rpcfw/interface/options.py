@@ -1,6 +1,6 @@
-"""What ``@method`` and its like attach to a function: options that its annotations cannot say.
+"""The options that ``@method`` and similar decorators attach to a function.
 
-They wait on the function, unjudged, until the class around it is declared as a service (see `signature`).
+They are checked when the class is declared as a service (see `signature`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _ATTRIBUTE = "__rpcfw_method__"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodOptions:
-    """The options of one method; each stands at its default where it was not given."""
+    """The options of one method."""
 
     timeout_s: float | None = None
     idempotent: bool = False
@@ -32,13 +32,13 @@ NO_OPTIONS = MethodOptions()
 
 
 def options_of(function: Any) -> MethodOptions | None:
-    """The options attached to a function, None without any."""
+    """The options attached to a function; None if there are none."""
     found = getattr(function, _ATTRIBUTE, None)
     return found if isinstance(found, MethodOptions) else None
 
 
 def attach(function: Any, options: MethodOptions) -> None:
-    """Add options to those a function has. Raises InterfaceError when one was given before with another value."""
+    """Add options to a function. Raises InterfaceError if one of them was set before to another value."""
     merged: dict[str, Any] = {}
     present = options_of(function) or NO_OPTIONS
     for field in dataclasses.fields(MethodOptions):

@@ -1,4 +1,4 @@
-"""Types that have a meaning inside pydantic models alone, where pydantic reads and writes them."""
+"""Types that are allowed in pydantic models only, because pydantic reads and writes them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
 
 
 def kind_in_model(declared: type) -> str | None:
-    """The kind of value that a type is sent as within a model, None for types that are no business of pydantic's."""
+    """The kind of value that a type is sent as within a model; None if it is no such type."""
     if issubclass(declared, TEXT_LIKE):
         return "str"
     names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
@@ -32,6 +32,6 @@ def kind_in_model(declared: type) -> str | None:
 
 
 def rules_in_model(declared: type) -> dict[str, Any]:
-    """What such a type demands beyond its kind."""
+    """The constraints that such a type implies."""
     has_offset = _HAS_OFFSET.get(declared.__name__)
     return {} if has_offset is None else {"tz": has_offset}

@@ -1,17 +1,15 @@
-"""Which values of one declared type are read where another one is declared: the rules of the codecs."""
+"""Which values of one declared type can be read as another one. These are the rules of the codecs."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from rpcfw.interface.drift import Fit
-
-Schema = Mapping[str, Any]
-Definitions = Mapping[str, Schema]
+from rpcfw.interface.schema_types import Definitions, Schema
 
 _TEXTS: Final = ("datetime", "date", "time", "timedelta", "decimal", "uuid")
-"""What travels as text; a datetime does so only without an offset."""
+"""Types that are sent as text. A datetime is sent as text only if it has no offset."""
 _READ_AS: Final[Mapping[str, Mapping[str, Fit]]] = {
     **{kind: {"str": Fit.ALL} for kind in _TEXTS},
     "datetime": {"str": Fit.SOME},
@@ -23,9 +21,10 @@ _ARRAYS: Final = ("array", "set", "tuple")
 
 
 def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
-    """How many of a writer's values a reader takes, where the kinds of the two types differ.
+    """How many of a writer's values a reader accepts, if the kinds of the two types differ.
 
-    Types that hold others are not looked into: a dict may have what a class requires, and a list the length of a tuple.
+    The contents of containers are not compared: a dict may have the fields of a class, and a list the length of a
+    tuple.
     """
     if reader["kind"] == "any":
         return Fit.ALL
@@ -43,7 +42,7 @@ def _fit(writer: str, reader: str) -> Fit:
 
 
 def _kinds_of(schema: Schema, definitions: Definitions) -> set[str]:
-    """What the values of a type are on the wire: those of an enum may be of several kinds."""
+    """The kinds of the values on the wire. An enum may have several."""
     if schema["kind"] == "enum":
         return {type(value).__name__ for value in schema["values"]}
     if schema["kind"] == "ref":

@@ -1,6 +1,6 @@
-"""What to say of types that cannot be serialized: their name as the user wrote it, and what to use instead.
+"""Names and advice for errors about types that cannot be serialized.
 
-Words only; which types travel is decided in `schema`.
+Which types can be serialized is decided in `describer`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _SCALARS = (int, float, str, bytes, bytearray, decimal.Decimal, uuid.UUID)
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 TEXT_LIKE = (pathlib.PurePath, re.Pattern, fractions.Fraction, *_ADDRESSES)
-"""Classes whose values have a text that they can be made from again."""
+"""Classes whose objects can be converted to text and back."""
 _STREAMS = (collections.abc.AsyncIterable, collections.abc.AsyncIterator, collections.abc.AsyncGenerator)
 _LAZY = (collections.abc.Iterable, collections.abc.Iterator, collections.abc.Generator)
 
 
 def label(declared: Any) -> str:
-    """A type as a person would write it: `Page[Order]`, `list[int]`, `threading.Lock`."""
+    """Write a type as in source code: `Page[Order]`, `list[int]`, `threading.Lock`."""
     if declared is Ellipsis:
         return "..."
     if isinstance(declared, list):  # the parameters of a Callable
@@ -52,7 +52,7 @@ def label(declared: Any) -> str:
 
 
 def full_label(declared: Any) -> str:
-    """A type as `label` has it, with its public module unless it is a builtin: for types the reader may not know."""
+    """Write a type as `label` does, with its public module unless it is built in."""
     module = str(getattr(declared, "__module__", "builtins"))
     if not isinstance(declared, type) or module == "builtins":
         return label(declared)
@@ -60,11 +60,11 @@ def full_label(declared: Any) -> str:
     return ".".join([*public, label(declared)])
 
 
-def mend_for(declared: Any) -> str:
-    """What to use instead of a type that cannot be serialized."""
+def fix_for(declared: Any) -> str:
+    """Advice on what to use instead of a type that cannot be serialized."""
     target: Any = get_origin(declared) or declared
     if isinstance(declared, typing.TypeVar):
-        return "it stands for nothing yet; bind it where its class is used, as in Page[Order]"
+        return "it has no value yet; bind it where its class is used, as in Page[Order]"
     if declared is typing.Self:
         return "write the class by its name"
     if not isinstance(target, type):
@@ -74,7 +74,7 @@ def mend_for(declared: Any) -> str:
     if target in _STREAMS:
         return "a stream must be a parameter or the result itself, not a part of it"
     if target in _LAZY:
-        return "use list[...] for what is finished, AsyncIterator[...] as the whole parameter or result for a stream"
+        return "use list[...] for a complete list, AsyncIterator[...] as the whole parameter or result for a stream"
     if target in (collections.abc.Awaitable, collections.abc.Coroutine):
         return "write `async def` and the type of the result itself"
     if target is complex:
@@ -85,8 +85,8 @@ def mend_for(declared: Any) -> str:
         if issubclass(target, plain):
             name = plain.__name__
             return f"as a subclass it would arrive as a plain {name}: use {name}, or typing.NewType"
-    if target.__name__ == "Callable":
-        return "functions stay in their process; send data, or declare a method for it"
+    if target is collections.abc.Callable:
+        return "functions cannot be sent; send data, or declare a method for it"
     if issubclass(target, BaseException):
         return "list it in raises=[...] where it is an error, or send its text as str"
     root = target.__module__.partition(".")[0]
@@ -95,5 +95,5 @@ def mend_for(declared: Any) -> str:
     if target is collections.deque:
         return "use list"
     if root in sys.stdlib_module_names:
-        return "it belongs to its process; send the data that it stands for"
+        return "it only works in its own process; send its data instead"
     return "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple"

@@ -1,7 +1,7 @@
-"""The schema of what crosses the wire: plain data that tells types apart exactly as far as the wire does.
+"""Schemas of services and methods: plain data that describes what is sent.
 
-A schema is JSON-able and the same in every process, so that it can be printed, stored, sent by reflection, compared
-(see `compatibility`) and hashed (see `fingerprint`). How a single type is described is in `describer`.
+A schema can be written as JSON and is the same in every process. So it can be printed, stored, sent by reflection,
+compared (see `compatibility`) and hashed (see `fingerprint`). Single types are described in `describer`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from rpcfw.hints import Namespace
-from rpcfw.interface.describer import Describer, Schema, describe_default
+from rpcfw.interface.describer import Describer, describe_default
 from rpcfw.interface.markers import schema_of_markers
+from rpcfw.interface.schema_types import Schema
 from rpcfw.interface.spec import MethodSpec, ServiceSpec
 
 
@@ -23,7 +24,7 @@ def schema_of(declared: Any, namespace: Namespace | None = None) -> Schema:
 
 
 def service_schema(spec: ServiceSpec) -> Schema:
-    """The schema of a service: its methods by name, and the definitions of every type that they name."""
+    """The schema of a service: its methods by name, and the definitions of all types that they use."""
     if spec.schema:
         return dict(spec.schema)
     describer = Describer({})
@@ -34,19 +35,21 @@ def service_schema(spec: ServiceSpec) -> Schema:
 def service_document(
     spec: ServiceSpec, methods: Mapping[str, Schema], definitions: Mapping[str, Schema]
 ) -> Schema:
-    """The schemas of methods put together to that of their service."""
+    """Combine the schemas of methods into that of their service."""
     return {
         "service": spec.name,
         "version": spec.version,
         "doc": spec.doc,
         "methods": dict(methods),
         "definitions": dict(definitions),
-        "constrained": True,  # it says which constraints there are, as the first schemas did not
+        "constrained": True,  # the schema contains constraints, which the first schemas did not
     }
 
 
 def method_schema(method: MethodSpec, describer: Describer) -> Schema:
-    """The schema of one method; what its types are named for stays in the describer, to be finished by the caller."""
+    """The schema of one method. The classes that it uses are collected in the describer, which the caller has to
+    finish.
+    """
     parameters = []
     for parameter in method.parameters:
         described = describer.describe(parameter.type)
@@ -69,7 +72,7 @@ def method_schema(method: MethodSpec, describer: Describer) -> Schema:
 
 
 def described_method(method: MethodSpec) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """The schema of one method, and the definitions that it refers to."""
+    """The schema of one method, and the definitions to which it refers."""
     if method.schema:
         return method.schema, method.definitions
     describer = Describer({})

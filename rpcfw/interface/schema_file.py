@@ -1,8 +1,8 @@
-"""Schema files: what `rpcfw describe --schema` and `rpcfw gen --schema` write, and `rpcfw check` reads.
+"""Schema files: written by `rpcfw describe --schema` and `rpcfw gen --schema`, and read by `rpcfw check`.
 
-A file outlives releases, so it says its format. What an older rpcfw did not write yet is filled in here, and what
-only a newer one can have written is refused by name. A new member that older versions may pass over needs a default
-here; one that they may not, a new number.
+Files are kept over releases, so they contain the number of their format. Members that older versions did not write get
+a default here. Whatever only a newer version can have written is refused with a clear error. To add a member that older
+versions may ignore, add a default here; if they may not ignore it, increase the number.
 """
 
 from __future__ import annotations
@@ -11,32 +11,32 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from rpcfw.interface.describer import Schema
 from rpcfw.interface.kinds import KINDS
+from rpcfw.interface.schema_types import Schema
 from rpcfw.interface.spec import CallKind
 from rpcfw.text_input import TextError, json_of, text_of
 
 FORMAT: Final = 1
-"""The format that is written. Files without a number are of format 0, which had none."""
+"""The format that is written. Files without a number have format 0."""
 _OF_A_SERVICE: Final = MappingProxyType({"version": "1.0", "doc": "", "definitions": MappingProxyType({})})
 _OF_A_METHOD: Final = MappingProxyType(
     {"doc": "", "raises": (), "timeout_s": None, "idempotent": False, "oneway": False}
 )
-"""What holds where a file does not say."""
+"""The defaults for missing members."""
 _CALLS: Final = frozenset(kind.value for kind in CallKind)
 
 
 class SchemaFileError(ValueError):
-    """A file holds no schemas, or none that this version can read. The message says which, and what to do."""
+    """A file contains no schemas, or none that this version can read. The message says why, and how to fix it."""
 
 
 def document_of(schemas: Iterable[Schema]) -> Schema:
-    """The schemas of services as the plain data of a schema file."""
+    """The content of a schema file."""
     return {"format": FORMAT, "services": [*schemas]}
 
 
 def read_schemas(data: bytes) -> list[Schema]:
-    """The schemas of the services in a schema file of any version, by name. Raises SchemaFileError."""
+    """Read the schemas of services, sorted by name, from a file of any version. Raises SchemaFileError."""
     try:
         document = json_of(text_of(data))
     except TextError as error:
@@ -68,7 +68,7 @@ def _is_service(found: Any) -> bool:
 
 
 def _completed(schema: Schema) -> Schema:
-    """The schema with all that today's has. Raises SchemaFileError for types that are not known."""
+    """Add defaults for missing members. Raises SchemaFileError for unknown types."""
     methods = {name: {"name": name, **_OF_A_METHOD, **method} for name, method in schema["methods"].items()}
     completed = {**_OF_A_SERVICE, **schema, "methods": methods}
     for name, method in methods.items():
@@ -85,7 +85,7 @@ def _completed(schema: Schema) -> Schema:
 
 
 def _refuse_unknown(part: Any, where: str) -> None:
-    """Raise SchemaFileError where a type is of a kind that this version does not know."""
+    """Raise SchemaFileError if a type is of an unknown kind."""
     if isinstance(part, list | tuple):
         for one in part:
             _refuse_unknown(one, where)
@@ -99,5 +99,5 @@ def _refuse_unknown(part: Any, where: str) -> None:
             "update rpcfw"
         )
     for name, one in part.items():
-        if name != "default":  # a value, which may look like anything
+        if name != "default":  # a default is a value, and may look like a type
             _refuse_unknown(one, where)

@@ -1,7 +1,7 @@
-"""What the classes used as messages look like inside: their fields, and how they lie on the wire.
+"""The fields of message classes, and how they are laid out on the wire.
 
-Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by the attributes they carry,
-so neither msgspec nor pydantic is imported here. Whether the types of the fields can be sent is for `describer` to say.
+Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
+neither msgspec nor pydantic is imported. Whether the types of the fields can be sent is checked in `describer`.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ import typing
 from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
-from rpcfw.hints import Namespace, class_hints, import_deferred
+from rpcfw.hints import QUALIFIERS, Namespace, class_hints, import_deferred
+from rpcfw.interface.libraries import if_loaded
 from rpcfw.interface.spec import REQUIRED
 
 
 class UnfitMessage(Exception):
-    """A class cannot be a message as it stands. The message says why, and how to fix it."""
+    """A class cannot be used as a message. The message says why, and how to fix it."""
 
 
 class _Unknown(enum.Enum):
@@ -27,7 +28,7 @@ class _Unknown(enum.Enum):
 
 
 UNKNOWN: Final = _Unknown.UNKNOWN
-"""Stands for a default that is made anew each time, by a function that only its class knows."""
+"""Stands for a default that a factory makes anew each time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -35,8 +36,8 @@ class Field:
     """One field, under its name on the wire.
 
     Attributes:
-        default: the default value, `REQUIRED` when there is none, `UNKNOWN` when only a factory could say.
-        may_be_absent: whether a sender may leave the field out of the message.
+        default: the default value; `REQUIRED` if there is none, `UNKNOWN` if a factory makes it.
+        may_be_absent: whether a sender may omit the field.
     """
 
     name: str
@@ -47,14 +48,14 @@ class Field:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Shape:
-    """A class of messages.
+    """The structure of a message class.
 
     Attributes:
-        layout: "map" of names to values, or "array" of values in the order of the fields.
-        tag: the name and value of the field that tells members of a union apart, if the class writes one.
-        closed: whether a receiver refuses fields it does not know.
-        engine: the library that reads it, where unions need to know: msgspec goes by tags, pydantic by Literal fields.
-        is_wrapper: whether it has the one field "root", which is sent in place of the whole.
+        layout: "map" from names to values, or "array" of values in the order of the fields.
+        tag: name and value of the field that identifies the class in a union, if it has one.
+        closed: whether a receiver refuses unknown fields.
+        engine: the library that reads it. Unions depend on that: msgspec uses tags, pydantic uses Literal fields.
+        is_wrapper: whether its only field, "root", is sent in place of the object.
     """
 
     fields: tuple[Field, ...]
@@ -66,10 +67,10 @@ class Shape:
 
 
 def shape_of(cls: type, arguments: tuple[Any, ...], namespace: Namespace) -> Shape | None:
-    """The shape of a class of messages, None for any other class.
+    """The structure of a message class; None for any other class.
 
     Raises:
-        UnfitMessage: the class has something that cannot be a message.
+        UnfitMessage: the class cannot be used as a message.
         UnresolvedAnnotation: the type of a field cannot be resolved.
     """
     if dataclasses.is_dataclass(cls):
@@ -96,7 +97,7 @@ def _dataclass_fields(cls: type, hints: dict[str, Any]) -> Iterator[Field]:
             raise UnfitMessage(f"its field {name!r} is an InitVar, which is not kept; make it a field")
     for field in dataclasses.fields(cls):
         if not field.init and issubclass(cls, BaseException):
-            continue  # an error is made again by calling its class
+            continue  # an error is recreated by calling its class
         has_value = field.default is not dataclasses.MISSING
         yield _field(
             field.name, hints[field.name], field.default if has_value else _made_by(field.default_factory)
@@ -114,11 +115,13 @@ def _struct(cls: Any, hints: dict[str, Any]) -> Shape:
     given: tuple[Any, ...] = cls.__struct_defaults__
     defaults: tuple[Any, ...] = (REQUIRED,) * (len(cls.__struct_fields__) - len(given)) + given
     names = cls.__struct_encode_fields__
+    no_default = if_loaded("msgspec", "NODEFAULT")
+    factory = if_loaded("msgspec._core", "Factory")
     fields = []
     for attribute, name, default in zip(cls.__struct_fields__, names, defaults, strict=True):
-        if type(default).__name__ == "NoDefaultType":
+        if default is no_default:
             default = REQUIRED
-        elif type(default).__name__ == "Factory":
+        elif isinstance(default, factory):
             default = _made_by(default.factory)
         may_be_absent = config.omit_defaults and default is not REQUIRED
         fields.append(_field(name, hints[attribute], default, may_be_absent))
@@ -151,7 +154,9 @@ def _model(cls: Any) -> Shape:
 
 
 def _complete(cls: Any) -> None:
-    """Have pydantic build a model that names what was not known yet, with what is imported for type checkers only."""
+    """Have pydantic complete a model with forward references, including names that are imported for type checkers
+    only.
+    """
     names: dict[str, Any] = {}
     modules = [cls.__module__]
     while not getattr(cls, "__pydantic_complete__", True):
@@ -178,11 +183,10 @@ def _deferred(modules: list[str], name: str) -> Any:
 
 def _typed_dict_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
     for name, hint in hints.items():
-        required = (
-            name in cls.__required_keys__
-        )  # blind to qualifiers in postponed annotations, so these decide
+        # wrong if annotations are postponed, so the qualifiers below override it
+        required = name in cls.__required_keys__
         metadata: list[Any] = []
-        while get_origin(hint) is Annotated or get_origin(hint) in _QUALIFIERS:
+        while get_origin(hint) is Annotated or get_origin(hint) in QUALIFIERS:
             if get_origin(hint) in (typing.Required, typing.NotRequired):
                 required = get_origin(hint) is typing.Required
             hint, *more = get_args(hint)
@@ -192,11 +196,10 @@ def _typed_dict_fields(cls: Any, hints: dict[str, Any]) -> Iterator[Field]:
 
 
 _PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
-_QUALIFIERS = {typing.Required, typing.NotRequired, getattr(typing, "ReadOnly", typing.Required)}
 
 
 def _field(name: str, hint: Any, default: Any, may_be_absent: bool = False) -> Field:
-    """A field of a class; ``Final`` means nothing on the wire, and msgspec's UNSET stands for absence."""
+    """Make a field. ``Final`` is ignored, and msgspec's UNSET means that the field may be absent."""
     if get_origin(hint) is typing.Final:
         hint = get_args(hint)[0]
     if get_origin(hint) in (typing.Union, types.UnionType) and any(map(_is_unset, get_args(hint))):
@@ -207,7 +210,7 @@ def _field(name: str, hint: Any, default: Any, may_be_absent: bool = False) -> F
 
 
 def _is_unset(hint: Any) -> bool:
-    return getattr(hint, "__name__", "") == "UnsetType" and getattr(hint, "__module__", "") == "msgspec"
+    return isinstance(hint, type) and hint is if_loaded("msgspec", "UnsetType")
 
 
 def _made_by(factory: Any) -> Any:

@@ -1,7 +1,7 @@
-"""One function of an interface, read into the description of a remote method.
+"""Reading one function of an interface into the description of a remote method.
 
-The kind of call follows from the annotations alone. Every rule that a declaration can break is judged here or in
-`schema`, so that a mistake is told while the class is decorated, by class, method and parameter, with its mend.
+The kind of call follows from the annotations. All rules are checked here or in `describer`, so that a mistake is
+reported while the class is decorated. Errors name the class, method and parameter, and say how to fix it.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class Declaration:
 
     Attributes:
         owner: the name of the class, for errors.
-        abstract: whether the function only declares, and a subclass implements.
-        namespace: names that its annotations may use beyond those of its module.
-        bindings: what the type variables of its class stand for.
+        abstract: whether a subclass implements the method.
+        namespace: names that its annotations may use besides those of its module.
+        bindings: the values of the type variables of its class.
     """
 
     owner: str
@@ -53,7 +53,7 @@ class Declaration:
     markers: tuple[Marker, ...] = ()
 
     def fault(self, message: str, parameter: str = "") -> InterfaceError:
-        """An error that names where the fault is."""
+        """Make an error that names the method and parameter."""
         where = f"{self.owner}.{self.attribute}"
         return InterfaceError(
             f"{where}, parameter {parameter!r}: {message}" if parameter else f"{where}: {message}"
@@ -61,7 +61,7 @@ class Declaration:
 
 
 def read_method(service: str, declared: Declaration) -> MethodSpec:
-    """The description of a method, but for its fingerprint. Raises InterfaceError when a rule is broken."""
+    """The description of a method, without its fingerprint. Raises InterfaceError if a rule is broken."""
     options = declared.options
     hints = _hints(declared)
     parameters = tuple(_parameter(declared, parameter, hints) for parameter in _parameters(declared))
@@ -93,7 +93,9 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
 
 
 def default_offload(function: Any, kind: CallKind) -> Offload:
-    """Where a handler runs unless told: a plain ``def`` that may block goes to a thread, all else stays on the loop."""
+    """Where a handler runs by default: a plain ``def`` without a stream runs in a thread, everything else on the event
+    loop.
+    """
     if kind is CallKind.UNARY and function is not None and not is_async(function):
         return "thread"
     return "none"
@@ -108,6 +110,12 @@ def _hints(declared: Declaration) -> dict[str, Any]:
 
 def _parameters(declared: Declaration) -> list[inspect.Parameter]:
     parameters = list(inspect.signature(declared.function).parameters.values())
+    is_wrapper = declared.function.__name__ != declared.attribute
+    if is_wrapper and any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
+        raise declared.fault(
+            f"{declared.function.__qualname__} takes *args or **kwargs, which hide the method's parameters; "
+            "if a decorator makes it, put @functools.wraps(function) above it"
+        )
     first = parameters[0] if parameters else None
     if first is None or first.kind not in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD):
         raise declared.fault(
@@ -120,9 +128,9 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
     name = parameter.name
     if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
         stars = "*" if parameter.kind is parameter.VAR_POSITIONAL else "**"
-        mend = "list[...]" if stars == "*" else "dict[str, ...]"
+        fix = "list[...]" if stars == "*" else "dict[str, ...]"
         raise declared.fault(
-            f"{stars}{name} cannot be serialized: each argument has a name and a type; take one {mend}", name
+            f"{stars}{name} cannot be serialized: each argument has a name and a type; take one {fix}", name
         )
     if name not in hints:
         raise declared.fault(
@@ -165,7 +173,7 @@ def _item(declared: Declaration, hint: Any, parameter: str = "") -> Any:
     arguments = get_args(hint)
     if not arguments:
         raise declared.fault(
-            "the stream does not say of what; write AsyncIterator[...] with the type of an item", parameter
+            "the stream has no item type; write AsyncIterator[...] with the type of an item", parameter
         )
     return type(None) if arguments[0] is None else arguments[0]
 
@@ -177,7 +185,7 @@ def _bare(hint: Any) -> Any:
 
 
 def _check_function(declared: Declaration, streams_out: bool, streams_in: list[str]) -> None:
-    """Whether the way the function is written agrees with its annotations."""
+    """Check that the kind of function agrees with its annotations."""
     function, attribute = declared.function, declared.attribute
     if streams_out and inspect.iscoroutinefunction(function):
         raise declared.fault(
@@ -269,11 +277,11 @@ def _raises(declared: Declaration) -> tuple[type[Exception], ...]:
             )
         if inspect.isfunction(error.__init__) and not dataclasses.is_dataclass(error):
             raise declared.fault(
-                f"raises lists {error.__name__}, whose own __init__ nobody could call on the other side; "
+                f"raises lists {error.__name__}, whose own __init__ cannot be called on the other side; "
                 "make it a subclass of rpcfw.ServiceError with annotated fields"
             )
         if found.setdefault(error.__name__, error) is not error:
             raise declared.fault(
-                f"raises lists two classes named {error.__name__}; rename one, errors travel by name"
+                f"raises lists two classes named {error.__name__}; rename one, as errors are sent by name"
             )
     return tuple(found.values())

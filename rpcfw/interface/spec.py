@@ -1,7 +1,7 @@
-"""What a service is, once its class has been read: names, kinds of call, declared types, options.
+"""The description of a service: names, kinds of calls, types and options.
 
-Plain immutable data, the one description from which stubs, skeletons, codec plans, reflection and the compatibility
-check are made. Nothing here reads annotations (see `declare`) or touches a codec.
+It is immutable, and the common source for stubs, skeletons, codecs, reflection and the compatibility check. Annotations
+are read in `declare`.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ class CallKind(enum.Enum):
     BIDIRECTIONAL = "bidirectional"
 
     streams_in: bool
-    """The client sends a stream of items."""
+    """Whether the client sends a stream of items."""
     streams_out: bool
-    """The server replies with a stream of items."""
+    """Whether the server replies with a stream of items."""
 
     def __init__(self, label: str) -> None:
-        # plain attributes, because every call asks for them
+        # attributes instead of properties, because every call reads them
         self.streams_in = label in ("client stream", "bidirectional")
         self.streams_out = label in ("server stream", "bidirectional")
 
@@ -43,13 +43,13 @@ class _Required(enum.Enum):
 
 
 REQUIRED: Final = _Required.REQUIRED
-"""Stands where a parameter has no default."""
+"""Marks a parameter without a default."""
 
 MAX_TIMEOUT_S: Final = 42_949
-"""The longest timeout that a method may declare and the wire can carry, in seconds (11.9 hours)."""
+"""The longest timeout, in seconds (11.9 hours). The wire format cannot express more."""
 
 Offload = Literal["none", "thread", "process"]
-"""Where a handler runs: on the event loop, in a thread, or in another process (for code that blocks)."""
+"""Where a handler runs: on the event loop, or, if it blocks, in a thread or another process."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Parameter:
     """One parameter of a method, in the order of the signature.
 
     `type` is the resolved annotation. For the parameter that carries the client's stream, `is_stream` is true and
-    `type` is that of one item. `keyword_only` matters to whoever writes the signature down, not to the wire.
+    `type` is the type of one item. `keyword_only` matters for the signature only, not for the wire.
     """
 
     name: str
@@ -69,18 +69,19 @@ class Parameter:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class MethodSpec:
-    """One remote method. `result` is the type of one item where the reply is a stream.
+    """One remote method. If the reply is a stream, `result` is the type of one item.
 
     Attributes:
-        name: the method's name on the wire,
-        path: and with its service's, as it crosses the wire: ``shop.Orders/place``.
-        attribute: the method's name in Python, which differs where ``name=`` gave it another on the wire.
-        timeout_s: seconds a call may take unless the caller says otherwise; None leaves it to the client.
-        raises: the declared errors, which arrive as themselves.
-        fingerprint: 16 hex digits over everything the wire depends on: names, types, defaults' presence, kind.
-        places: the same over the names of fields that are sent by their places; "" where there are none.
-        schema: its part of the service's schema, which refers to the `definitions` there.
-        markers: what decorators left on it; on a server, also on the method that implements it. See `marker`.
+        name: the method's name on the wire.
+        path: the same with the service's name: ``shop.Orders/place``.
+        attribute: the method's name in Python. It differs from `name` if that was set by ``name=``.
+        timeout_s: how many seconds a call may take, unless the caller sets another timeout; None for the client's
+            default.
+        raises: the declared errors, which arrive at the caller as the same class.
+        fingerprint: 16 hex digits for the wire format: names, types, which parameters have defaults, kind.
+        places: the same for the names of fields that are sent by position; empty if there are none.
+        schema: the method's part of the service's schema. It refers to `definitions`.
+        markers: data that decorators have attached, on a server also to the implementing method. See `marker`.
     """
 
     service: str
@@ -108,7 +109,7 @@ class MethodSpec:
             object.__setattr__(self, "attribute", self.name)
 
     def marker(self, kind: type[M]) -> M | None:
-        """The marker of a kind, None where the method has none; the topmost where it has several."""
+        """The marker of a kind; None if the method has none, the topmost if it has several."""
         return next((marker for marker in self.markers if isinstance(marker, kind)), None)
 
     @property
@@ -119,9 +120,9 @@ class MethodSpec:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class ServiceSpec:
-    """One service: its name and version on the wire, its methods by name in the order they were declared.
+    """One service: its name and version on the wire, and its methods by name in the order of their declaration.
 
-    `schema` is its plain description, made once with the declaration; see `schema.service_schema`.
+    `schema` is its description as plain data, made when the service is declared; see `schema.service_schema`.
     """
 
     name: str

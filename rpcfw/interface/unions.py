@@ -1,7 +1,7 @@
-"""Whether a receiver can tell the members of a union apart by what arrives.
+"""Checking that a receiver can tell the members of a union apart.
 
-A value on the wire shows only its msgpack family: nil, boolean, integer, float, text, array or map. Two members of one
-family need a tag inside; the rules are msgspec's, and for pydantic models those of a discriminator.
+On the wire, a value only shows its msgpack family: nil, boolean, integer, float, text, array or map. Two members of one
+family need a tag. The rules are those of msgspec and, for pydantic models, those of a discriminator.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rpcfw.interface.notation import spell
+from rpcfw.interface.schema_types import Schema
 
 _FAMILIES = ("null", "bool", "int", "float", "text", "array", "map")
 _FAMILY_OF = {
@@ -24,20 +25,19 @@ _FAMILY_OF = {
 }
 _PLURALS = {"text": "text", "array": "arrays", "map": "maps"}
 
-Schema = Mapping[str, Any]
-
 
 def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Mapping[str, str]) -> str:
-    """Put the members of a union into an order that does not depend on how it was written, once they are known.
+    """Check a union and sort its members, so that their order in the source does not matter.
 
-    Where members go by the value of one of their fields, the union gets its name as its "discriminator".
+    If members are recognised by the value of a field, the name of that field becomes the union's "discriminator".
 
     Args:
-        definitions: the finished definitions that members refer to.
-        engines: the library that reads each of them, where that matters.
+        union: its schema, which is changed.
+        definitions: the complete definitions to which members refer.
+        engines: the library that reads each of them, if that matters.
 
     Returns:
-        What is wrong with the union and how to mend it, empty when its members can be told apart.
+        The problem and how to fix it; empty if the members can be told apart.
     """
     members: list[Schema] = union["members"]
     by_family: dict[str, list[Schema]] = {}
@@ -51,7 +51,7 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
         field = _discriminator(rivals, definitions, engines)
         if field is None:
             arrive = _PLURALS.get(family, family)
-            return f"a receiver cannot tell {names} apart: all arrive as {arrive}; {_mend(family, rivals)}"
+            return f"a receiver cannot tell {names} apart: all arrive as {arrive}; {_fix(family, rivals)}"
         union["discriminator"] = field
     structs = [
         member for member in members if member["kind"] == "ref" and engines[member["name"]] == "msgspec"
@@ -66,7 +66,9 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
 def member_key(
     member: Schema, discriminator: str | None, definitions: Mapping[str, Schema]
 ) -> tuple[int, str]:
-    """What a receiver tells a member by: its family, and where members of one family go by a field, its value there."""
+    """The key by which a receiver recognises a member: its family, and the value of the discriminator if there is
+    one.
+    """
     family = _FAMILIES.index(_families(member, definitions)[0])
     if discriminator is None or member["kind"] != "ref":
         return family, ""
@@ -86,7 +88,7 @@ def _families(member: Schema, definitions: Mapping[str, Schema]) -> list[str]:
 def _discriminator(
     rivals: list[Schema], definitions: Mapping[str, Schema], engines: Mapping[str, str]
 ) -> str | None:
-    """The field whose value tells each of the rivals from the others, None if there is none."""
+    """The field whose value distinguishes all of these members; None if there is none."""
     if not all(rival["kind"] == "ref" for rival in rivals):
         return None
     classes = [definitions[rival["name"]] for rival in rivals]
@@ -104,7 +106,7 @@ def _discriminator(
 
 
 def _values_of(cls: Schema, name: str) -> list[Any]:
-    """The values that a field of a class may have, if they are few and known."""
+    """The values that a field of a class can have, if they are limited."""
     if "tag" in cls and cls["tag"]["field"] == name:
         return [cls["tag"]["value"]]
     for field in cls["fields"]:
@@ -118,7 +120,7 @@ def _are_distinct(values: list[list[Any]]) -> bool:
     return len({type(value) for value in every}) == 1 and len(set(every)) == len(every)
 
 
-def _mend(family: str, rivals: list[Schema]) -> str:
+def _fix(family: str, rivals: list[Schema]) -> str:
     if all(rival["kind"] == "ref" for rival in rivals):
         return "make them Structs with a tag (msgspec.Struct, tag=True) or pydantic models with a Literal field each"
     if family in ("array", "map"):

@@ -1,6 +1,6 @@
-"""How much may run at a time, or in a second: one limit per file.
+"""Limits on calls in progress and on calls per second, one per file, and what they measure. Middleware applies them.
 
-No I/O and no clock: the time is passed in, except to `LagMeter`, whose matter is the running loop itself.
+No I/O and no clock: the time is passed in. Only `LagMeter` uses the running loop.
 """
 
 from rpcfw.limiter.budget import RetryBudget

@@ -1,73 +1,78 @@
-"""A retry budget: repetitions are paid from what calls bring in, so that retries do not make an outage worse.
+"""RetryBudget: limits retries to a share of the calls, so that they do not make an outage worse.
 
-A bucket of tokens, no clock: the time is passed in. After Finagle's RetryBudget (a share of the calls of a window, and
-a reserve) and the throttling of gRPC's A6; here only a repetition that reached a server costs anything.
+A token bucket without a clock: the time is passed in. After Finagle's RetryBudget (a share of the calls in a window,
+and a reserve) and the retry throttling of gRPC's A6. Here only a retry that reached a server costs a token. Whether an
+error is worth a retry, and after which wait, is decided by the middleware `Retry`.
 """
 
 from __future__ import annotations
 
 import math
 
-_BUCKETS = 10
+from rpcfw.core import UntoldCalls
+
+_PARTS = 10
+"""Calls are counted for each tenth of the window, so that old ones are forgotten a tenth at a time."""
 
 
-class RetryBudget:
-    """How many repetitions there may be, beside the calls that are made anyway.
+class RetryBudget(UntoldCalls):
+    """A bucket of tokens, one for each retry.
 
-    Each call brings in `ratio`; each repetition that a server got to see costs 1. So in an outage in which every call
-    fails, servers see at most ``1 + ratio`` times the calls that are offered, and the reserve once.
+    Each call adds `ratio` tokens; each retry that reached a server takes one. So when every call fails, servers get at
+    most ``1 + ratio`` times the calls that users make, and the reserve once.
 
-    One budget may be shared by several middleware, as `Retry` and `Hedge` of one client; whoever makes the first
-    attempts deposits, once for each.
+    Several middleware may share a budget, such as `Retry` and `Hedge` of one client. Only the one that makes the first
+    attempts calls `deposit`, so that no call counts twice.
 
     Args:
-        ratio: repetitions per call, at least 0; 0.1 is one in ten.
-        reserve: what is there at the start, and what it can hold at the least: for clients that make few calls.
-            `math.inf` for a budget without limit.
-        window_s: it holds what the calls of this time have brought in, if that is more than the reserve.
+        ratio: retries per call, at least 0; 0.1 is one in ten.
+        reserve: tokens at the start, and the least capacity: for clients that make few calls. `math.inf` removes the
+            limit.
+        window_s: the bucket holds at most what the calls of the last `window_s` seconds have added, or the reserve if
+            that is more.
 
     Attributes:
-        untold: calls since the last `deposit`. Who makes many adds to this, and deposits now and then, even nothing.
+        untold: calls that are not deposited yet. Adding to this is cheaper than a `deposit` for each call; a
+            ``deposit(now, 0)`` now and then settles them.
     """
 
     __slots__ = (
-        "_bucket_s",
         "_counts",
         "_current",
         "_next",
+        "_part_s",
         "_past",
         "_tokens",
         "ratio",
         "reserve",
-        "untold",
     )
 
     def __init__(self, ratio: float = 0.1, *, reserve: float = 50.0, window_s: float = 10.0) -> None:
         if not 0 <= ratio < math.inf:
-            raise ValueError(f"ratio={ratio!r} must be 0 or more: repetitions per call, such as 0.1")
+            raise ValueError(f"ratio={ratio!r} must be 0 or more: retries per call, such as 0.1")
         if not reserve >= 0:
-            raise ValueError(f"reserve={reserve!r} must be 0 or more repetitions")
+            raise ValueError(f"reserve={reserve!r} must be 0 or more retries")
         if not 0 < window_s < math.inf:
             raise ValueError(f"window_s={window_s!r} must be more than 0 seconds")
         self.ratio = ratio
         self.reserve = reserve
         self._tokens = reserve
-        self._bucket_s = window_s / _BUCKETS
-        self._counts = [0] * _BUCKETS  # calls of the past parts of the window, the oldest first
-        self._past = 0  # their sum
-        self._current = 0  # calls of the part that runs, but for those untold
+        self._part_s = window_s / _PARTS
+        self._counts = [0] * _PARTS  # calls of the past parts of the window, the oldest first
+        self._past = 0  # the sum of `_counts`
+        self._current = 0  # calls of the present part, without the untold ones
         self.untold = 0
-        self._next = -math.inf  # when it ends
+        self._next = -math.inf  # when the present part ends
 
     def deposit(self, now: float, calls: int = 1) -> None:
-        """So many calls are made for the first time."""
+        """Add the tokens for this number of calls. Retries are not counted."""
         if now >= self._next:
             self._turn(now)
         self.untold += calls
         self._settle()
 
     def withdraw(self, now: float) -> bool:
-        """A call is to be repeated: whether it may. What came of it is told with `refund`, where it cost nothing."""
+        """Take a token for a retry. False if there is none: do not retry. Call `refund` if it reached no server."""
         if now >= self._next:
             self._turn(now)
         self._settle()
@@ -77,38 +82,35 @@ class RetryBudget:
         return True
 
     def refund(self) -> None:
-        """A repetition that was paid for has surely not been seen by any server."""
+        """Give back the token of a retry that reached no server."""
         self._settle()
         self._tokens = min(self._tokens + 1.0, self.capacity)
 
     @property
     def capacity(self) -> float:
-        """How many repetitions it can hold, as of the last call."""
+        """The most tokens that it can hold, as of the last call of a method that was given the time."""
         return max(self.reserve, self.ratio * (self._past + self._current + self.untold))
 
     def tokens(self, now: float) -> float:
-        """How many repetitions there may be now."""
+        """The number of retries that are possible now."""
         if now >= self._next:
             self._turn(now)
         self._settle()
         return self._tokens
 
     def _settle(self) -> None:
-        """Count the calls since the last time: together or one by one comes to the same, as the cap grows with them."""
+        """Add the tokens of the untold calls. Adding them together or one by one gives the same number of tokens."""
         calls, self.untold = self.untold, 0
         self._current += calls
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)
 
     def _turn(self, now: float) -> None:
-        """The running part of the window is over: forget as many of the oldest as have passed.
-
-        Calls that are untold count as made now, which they may have been.
-        """
+        """Begin the next part of the window, and forget the parts that are too old. Untold calls count as made now."""
         behind_s = now - self._next
-        passed = 1 + int(min(behind_s / self._bucket_s, _BUCKETS))
+        passed = 1 + int(min(behind_s / self._part_s, _PARTS))
         counts = [*self._counts, self._current, *[0] * (passed - 1)]
-        self._counts = counts[-_BUCKETS:]
+        self._counts = counts[-_PARTS:]
         self._past = sum(self._counts)
         self._current = 0
-        self._next = now + self._bucket_s if passed > _BUCKETS else self._next + passed * self._bucket_s
+        self._next = now + self._part_s if passed > _PARTS else self._next + passed * self._part_s
         self._tokens = min(self._tokens, self.capacity)

@@ -1,7 +1,7 @@
-"""So many at a time, and a queue of so many more: slots, and who gets the next one.
+"""Slots for calls in progress, and a queue for calls that wait for one.
 
-No I/O and no clock: who waits leaves a function to be called. The highest class of those that wait is served first,
-each class in the order of arrival.
+No I/O and no clock: a waiting call leaves a function to be called. The highest priority is served first, and each
+priority in the order of arrival.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ _NORMAL, _CRITICAL = Priority.NORMAL, Priority.CRITICAL
 
 
 class Ticket:
-    """One that waits for a slot.
+    """A call that waits for a slot.
 
     Attributes:
-        granted: None while it waits; then whether it got a slot, or was turned out for a call of a higher class.
+        granted: None while it waits; then True with a slot, or False if a call of higher priority took its place.
     """
 
     __slots__ = ("granted", "priority", "wake")
@@ -34,18 +34,17 @@ class Ticket:
 
 
 class Concurrency:
-    """Slots for `limit` at a time. Each `enter` that returns True, and each ticket granted, is followed by one `leave`.
+    """`limit` slots. Each `enter` that returns True, and each ticket granted, is followed by one `leave`.
 
-    Sheddable ones get at most `SHEDDABLE_SHARE` of the slots. The last tenth is kept for critical ones, from the first
-    of these on: where nobody makes use of them, all slots are for all. Shares are rounded up, so that a small limit
-    still leaves a slot to everyone.
+    Sheddable calls get at most `SHEDDABLE_SHARE` of the slots. Once there has been a critical call, the last tenth is
+    reserved for these. Shares are rounded up, so that a small limit still has a slot for each priority.
 
     Args:
-        limit: how many at a time, at least 1.
-        queue: how many more may wait.
+        limit: number of slots, at least 1.
+        queue: number of calls that may wait.
 
     Attributes:
-        running: how many slots are taken.
+        running: number of slots in use.
     """
 
     __slots__ = (
@@ -72,7 +71,7 @@ class Concurrency:
 
     @property
     def limit(self) -> int:
-        """How many at a time. May be changed: what runs goes on, and what waits is let in as soon as there is room."""
+        """Number of slots. May be changed at any time; calls in progress go on."""
         return self._limit
 
     @limit.setter
@@ -86,20 +85,20 @@ class Concurrency:
 
     @property
     def waiting(self) -> int:
-        """How many wait."""
+        """Number of calls in the queue."""
         return sum(map(len, self._queues))
 
     @property
     def is_awaited(self) -> bool:
-        """Whether anybody waits."""
+        """Whether a call waits."""
         return self.queue > 0 and any(self._queues)
 
     def ceiling(self, priority: Priority) -> int:
-        """How many slots may be taken for one of that class still to get another."""
+        """Number of slots that calls of that priority may fill."""
         return self._ceilings[priority]
 
     def enter(self, priority: Priority = _NORMAL) -> bool:
-        """Take a slot if there is one for that class; whether it did. Then nobody of it, or of a higher one, waits."""
+        """Take a slot; whether there was one for that priority. If so, no call of the same or a higher one waits."""
         if priority is _CRITICAL and not self._has_critical:
             self._has_critical = True
             self.limit = self._limit
@@ -109,10 +108,10 @@ class Concurrency:
         return True
 
     def leave(self, now: float = math.nan) -> None:
-        """Give a slot back. It goes to whoever is next.
+        """Give a slot back, which goes to the next call in the queue.
 
         Args:
-            now: the time, by which `expected_wait_s` is estimated; needed only if it `is_awaited`.
+            now: the time, for the estimate of `expected_wait_s`; needed only if it `is_awaited`.
         """
         self.running -= 1
         if self.is_awaited:
@@ -122,17 +121,17 @@ class Concurrency:
                 self._interval_s = known_s + _EWMA_SHARE * (interval_s - known_s) if known_s else interval_s
             self._admit()
             self._left_at = now
-            if not self.is_awaited:  # what is measured here is the pace of a queue
+            if not self.is_awaited:  # the interval is measured only while there is a queue
                 self._left_at, self._interval_s = -math.inf, 0.0
 
     def wait(self, priority: Priority, wake: Callable[[], None]) -> Ticket | None:
         """Join the queue, after an `enter` that returned False.
 
-        A full queue turns out the last of a lower class, if there is one.
+        When the queue is full, the last call of a lower priority has to leave it.
 
         Args:
-            priority: its class.
-            wake: called once when the ticket's `granted` is known, unless it gives up first. Must not raise.
+            priority: of the call.
+            wake: called once when the ticket's `granted` is set, unless it gives up first. Must not raise.
 
         Returns:
             The ticket, or None when the queue is full.
@@ -144,20 +143,20 @@ class Concurrency:
         return ticket
 
     def give_up(self, ticket: Ticket, now: float) -> None:
-        """Wait no longer. A slot that was granted meanwhile goes to the next."""
+        """Leave the queue. A slot that was granted meanwhile goes to the next call."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
-            self._admit()  # a class below may have waited for this one alone
+            self._admit()  # calls of a lower priority may have waited behind this one
         elif ticket.granted:
             self.leave(now)
 
     def expected_wait_s(self, priority: Priority) -> float:
-        """How long one that joins the queue now is likely to wait, by the pace of late; 0 while that is not known."""
+        """The expected wait of a call that joins the queue now; 0 while too little is known."""
         ahead = sum(len(queue) for queue in self._queues[: priority + 1])
         return (ahead + 1) * self._interval_s
 
     def _admit(self) -> None:
-        """Give free slots to those that wait, at every change: so a slot that is free is wanted by nobody who waits."""
+        """Give free slots to waiting calls. It is called at every change, so none waits while there is a slot."""
         for priority, queue in zip(Priority, self._queues, strict=True):
             while queue and self.running < self._ceilings[priority]:
                 self.running += 1

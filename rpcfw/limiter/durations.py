@@ -1,43 +1,56 @@
-"""How long calls of one method took of late: what the next one is likely to need. No I/O and no clock."""
+"""How long recent calls of one method took: what the next one is likely to need. No I/O and no clock."""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 KEPT = 64
 LEAST = 20
 MAX_AGE_S = 60.0
-_SORTED_EVERY = 8
+_MEASURED_AS_0_S = 1e-9
+"""The value for calls within one tick of a coarse clock, since 0 means that too little is known."""
 
 
 class Durations:
-    """The median of the last `KEPT` durations, none older than `MAX_AGE_S`; it is sorted anew for every eighth."""
+    """A quantile of the last durations, sorted anew after an eighth of them has changed.
 
-    __slots__ = ("_at", "_durations", "_median_s", "_unsorted")
+    Args:
+        share: of the durations that are no longer than the quantile; the median by default.
+        kept: number of durations.
+        max_age_s: when the last one is older, all are forgotten.
 
-    def __init__(self) -> None:
-        self._durations: deque[float] = deque(maxlen=KEPT)
-        self._median_s = 0.0
+    Attributes:
+        quantile_s: in seconds, whatever its age; 0 while fewer than `LEAST` durations are known.
+    """
+
+    __slots__ = ("_at", "_durations", "_max_age_s", "_share", "_unsorted", "quantile_s")
+
+    def __init__(self, share: float = 0.5, *, kept: int = KEPT, max_age_s: float = MAX_AGE_S) -> None:
+        self._share = share
+        self._max_age_s = max_age_s
+        self._durations: deque[float] = deque(maxlen=kept)
         self._unsorted = 0
-        self._at = 0.0
+        self._at = -math.inf
+        self.quantile_s = 0.0
 
     def add(self, now: float, duration_s: float) -> None:
-        """A call has ended after that many seconds, or been cut off after them."""
-        if now - self._at > MAX_AGE_S:
+        """A call has ended, or was cut off, after that many seconds."""
+        if now - self._at > self._max_age_s:
             self.forget()
         self._at = now
-        self._durations.append(duration_s)
+        durations = self._durations
+        durations.append(duration_s)
         self._unsorted += 1
-        count = len(self._durations)
-        if count >= LEAST and (self._unsorted >= _SORTED_EVERY or not self._median_s):
+        if len(durations) >= LEAST and (self._unsorted * 8 >= (durations.maxlen or 0) or not self.quantile_s):
             self._unsorted = 0
-            self._median_s = sorted(self._durations)[count // 2]
+            self.quantile_s = sorted(durations)[int(self._share * len(durations))] or _MEASURED_AS_0_S
 
     def expected_s(self, now: float) -> float:
-        """The median in seconds; 0 while fewer than `LEAST` are known, or when the last is too old."""
-        return self._median_s if now - self._at <= MAX_AGE_S else 0.0
+        """The quantile, or 0 when the last duration is too old."""
+        return self.quantile_s if now - self._at <= self._max_age_s else 0.0
 
     def forget(self) -> None:
         """Begin anew."""
         self._durations.clear()
-        self._median_s, self._unsorted = 0.0, 0
+        self.quantile_s, self._unsorted = 0.0, 0

@@ -1,9 +1,9 @@
-"""A concurrency limit that finds itself: it grows while calls take no longer than without load, and shrinks else.
+"""Gradient: an adaptive concurrency limit. It grows while latency is as low as without load, and shrinks otherwise.
 
 The rule is that of Netflix's concurrency-limits (``Gradient2``): the limit times the ratio of the latency without load
-to that of now, plus room for a short queue. There the latency without load is an average that a long overload raises;
-here it is measured, as brpc's auto limiter and TCP BBR do, by letting few calls in for a moment now and then. Methods
-differ, so each has its own. No I/O and no clock.
+to the present one, plus room for a short queue. There the latency without load is a long average, which a long overload
+raises. Here it is measured, as in brpc's auto limiter and TCP BBR: now and then the limit is lowered for a moment. Each
+method has a latency of its own. No I/O and no clock.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ MAX_LIMIT = 1000
 WINDOW_S = 0.1
 PROBE_S = 15.0
 MAX_KINDS = 1000
-"""Beyond these, kinds share one measurement."""
+"""Further kinds share one measurement."""
 TARGET_LAG_S = 0.05
 
 _WINDOW_SAMPLES = 20
@@ -27,30 +27,30 @@ _DROPPED_GRADIENT = 0.8
 _FLOOR_SAMPLES = 100
 _PROBE_SAMPLES = 30
 _SETTLING = 3
-"""Round trips after which a change has come through: what was queued has ended, and so have most of the long calls."""
+"""Round trips until a changed limit shows: queued calls have ended, and most of the long ones."""
 _FIRST_SETTLING = 5
-"""The same for the very first measurement, before which the mean of what has ended is too short itself."""
+"""The same for the first measurement. Until then only short calls have ended, so the mean is too low."""
 _ENOUGH = 3
-"""Samples of a kind in a probe that tell its latency."""
+"""Samples of a kind that a probe needs to measure its latency."""
 _CHANGED = 0.5
-"""A limit that has fallen to this part since the last probe asks for the next one sooner,"""
+"""When the limit has fallen to this share since the last probe, the next one comes sooner,"""
 _SOONEST = 1 / 8
-"""after this part of the usual time."""
+"""after this share of the usual time."""
 _PAUSE = 6
-"""Times the length of a probe before the next one."""
+"""The least pause between probes, as a multiple of a probe's length."""
 _AS_MUCH = 0.65
-"""A probe with this much of the throughput before, although it lets in half the calls, is followed by another;"""
+"""Another probe follows if half as many calls still reached this share of the throughput,"""
 _IMPROVED = 0.6
-"""so is one with this much of the latency without load that was known before, or less."""
+"""or if latency fell to this share of the latency without load that was known before."""
 
 
-class _Kind:
+class _Latency:
     """The latencies of one kind of call.
 
     Attributes:
         count: samples of this window,
         total_s: their sum.
-        batch: samples since the latency without load was last looked at,
+        batch: samples since the latency without load was last updated,
         batch_s: their sum.
         floor_s: the latency without load; 0 while it is not known.
         since: when the first sample came.
@@ -65,16 +65,16 @@ class _Kind:
 
 
 class Gradient:
-    """An adaptive limit of calls in progress. Feed it each call that ends, and keep to its `limit`.
+    """An adaptive limit on calls in progress. Report each call that ends with `sample`, and apply `limit`.
 
     Args:
-        initial_limit: where it begins.
-        min_limit: never below, at least 1.
-        max_limit: never above.
-        tolerance: how many times the latency without load is still good, at least 1.
+        initial_limit: the limit at the start.
+        min_limit: the least limit, at least 1.
+        max_limit: the greatest limit.
+        tolerance: accepted latency, as a multiple of the latency without load; at least 1.
         target_lag_s: lag of the event loop above which the limit shrinks, whatever the latency.
-        probe_s: seconds between two measurements of the latency without load, while the limit binds. One takes some
-            round trips at about half the throughput.
+        probe_s: seconds between two measurements of the latency without load, while calls reach the limit. Each takes
+            a few round trips at about half the throughput.
 
     Raises:
         ValueError: the limits are not in order, or a number is out of its range.
@@ -106,26 +106,24 @@ class Gradient:
         self._target_lag_s = target_lag_s
         self._probe_s = probe_s
         self._limit = float(initial_limit)
-        self._kinds: dict[str, _Kind] = {}
+        self._kinds: dict[str, _Latency] = {}
         self._began_at = -math.inf
         self._count = self._dropped = self._peak = 0
         self._lag_s = 0.0
         self._rate_per_s = 0.0
-        self._probe_at = (
-            -math.inf
-        )  # the first one at once: what is measured under load from the start is no floor
+        self._probe_at = -math.inf  # at once: latencies measured under load from the start would be too high
         self._probing = False
         self._probed_at = self._settled_at = self._probe_until = self._give_up_at = 0.0
         self._limit_before = self._reference = self._limit
 
     @property
     def limit(self) -> int:
-        """How many calls may be in progress."""
+        """The number of calls that may be in progress."""
         return max(self.min_limit, min(self.max_limit, int(self._limit)))
 
     @property
     def probing(self) -> bool:
-        """Whether it lets few calls in for a moment, to measure the latency without load."""
+        """Whether the limit is lowered for a moment, to measure the latency without load."""
         return self._probing
 
     def floor_s(self, kind: str = "") -> float:
@@ -147,17 +145,17 @@ class Gradient:
 
         Args:
             now: the time, in seconds.
-            rtt_s: how long it took.
-            in_flight: how many calls were in progress, this one included.
-            dropped: it did not end in time. A call that failed at once says nothing: leave it out.
-            lag_s: of the event loop.
-            kind: whose latency it is compared with: its method.
+            rtt_s: its duration.
+            in_flight: number of calls in progress, this one included.
+            dropped: it did not end in time. Do not report calls that failed at once.
+            lag_s: lag of the event loop.
+            kind: calls with the same latency, such as those of one method.
         """
         if self._probing:
             if now >= (self._probe_until if self._count >= _PROBE_SAMPLES else self._give_up_at):
                 self._end_probe(now)
             elif now < self._settled_at or now - rtt_s < self._probed_at:
-                return  # what begins amid the probe finds few others; once these end too, long and short ones count
+                return  # only calls that began during the probe count, once the long ones among them end as well
         known = self._kinds.get(kind)
         if known is None:
             known = self._new_kind(now, kind)
@@ -175,10 +173,10 @@ class Gradient:
         if not self._probing and age_s >= (WINDOW_S if enough else _LONGEST_WINDOW_S):
             self._end_window(now, age_s)
 
-    def _new_kind(self, now: float, kind: str) -> _Kind:
+    def _new_kind(self, now: float, kind: str) -> _Latency:
         if len(self._kinds) >= MAX_KINDS:
             kind = ""
-        return self._kinds.setdefault(kind, _Kind(now))
+        return self._kinds.setdefault(kind, _Latency(now))
 
     def _end_window(self, now: float, age_s: float) -> None:
         seen = [known for known in self._kinds.values() if known.count]
@@ -195,25 +193,25 @@ class Gradient:
         binds = self._peak * 2 >= self.limit
         self._limit = self._next_limit(spent_s / unloaded_s if unloaded_s else 0.0, binds=binds)
         due_at = self._probe_at
-        if self._limit <= self._reference * _CHANGED:  # calls may have become slower for good
+        if self._limit <= self._reference * _CHANGED:  # latency may have risen for good
             due_at -= self._probe_s * (1.0 - _SOONEST)
         if binds and unloaded_s and now >= due_at:
             self._begin_probe(now, unloaded_s / age_s, mean_s)
         self._forget_window()
 
-    def _look_at_floor(self, known: _Kind, now: float) -> None:
-        """Latencies that are lower than any before are without load, and those of one call at a time."""
+    def _look_at_floor(self, known: _Latency, now: float) -> None:
+        """Lower the latency without load to what is measured; raise it only when calls run one at a time."""
         known.batch += known.count
         known.batch_s += known.total_s
         mean_s = known.batch_s / known.batch
         if not known.floor_s:
             if now - known.since < _FIRST_SETTLING * mean_s:
-                return  # at first only the short ones have ended
+                return  # so far only short calls have ended
             known.floor_s = mean_s
         elif known.batch < _FLOOR_SAMPLES:
             return
         elif mean_s < known.floor_s:
-            known.floor_s += 0.5 * (mean_s - known.floor_s)  # half: the least of many is too low by chance
+            known.floor_s += 0.5 * (mean_s - known.floor_s)  # half: the least of many is too low
         elif self._peak <= 1:
             known.floor_s += 0.1 * (mean_s - known.floor_s)
         known.batch, known.batch_s = 0, 0.0
@@ -229,12 +227,12 @@ class Gradient:
             gradient, room = min(gradient, _DROPPED_GRADIENT), 0.0
         target = limit * max(gradient, _LEAST_GRADIENT) + room
         if target > limit and not binds:
-            return limit  # a limit that nothing comes near to is not known to be too low
+            return limit  # calls do not reach the limit, so it need not grow
         limit += _SMOOTHING * (target - limit)
         return max(float(self.min_limit), min(float(self.max_limit), limit))
 
     def _begin_probe(self, now: float, needed: float, rtt_s: float) -> None:
-        """Let in about half of what keeps the work going, as far as is known, once the queue of now has drained."""
+        """Lower the limit to about half of the calls that the present throughput needs."""
         self._probing = True
         self._limit_before = self._limit
         self._limit = max(float(self.min_limit), self._limit / 4, min(self._limit, needed) / 2)
@@ -254,9 +252,9 @@ class Gradient:
         as_much = (
             self._peak >= self.limit and self._count > (now - self._began_at) * self._rate_per_s * _AS_MUCH
         )
-        too_many = as_much or after < before * _IMPROVED  # half as many did as much, or the same faster
+        too_many = as_much or after < before * _IMPROVED  # half as many calls did as much, or ran faster
         self._probing = False
-        enough = self._limit + math.sqrt(self._limit)  # the calls beyond it were waiting
+        enough = self._limit + math.sqrt(self._limit)  # further calls only waited
         self._limit = self._reference = min(self._limit_before, enough) if too_many else self._limit_before
         pause_s = max(self._probe_s, _PAUSE * (self._probe_until - self._probed_at))
         self._probe_at = now if too_many else now + pause_s

@@ -1,7 +1,7 @@
-"""The lag of an event loop: how much later than asked for does a timer fire.
+"""LagMeter: the lag of an event loop, which is how much later than asked a timer fires.
 
-On a loop that keeps up it is next to nothing. Where handlers compute on the loop, calls wait for their turn unseen by
-any count of calls in progress, and only the lag tells. This is the one module here that uses the running loop.
+When handlers compute on the loop, other calls wait before they count as in progress, and only the lag shows it. This is
+the only module here that uses the running loop.
 """
 
 from __future__ import annotations
@@ -13,24 +13,23 @@ INTERVAL_S = 0.05
 _SHARE = 0.3
 """Weight of the newest measurement in the average."""
 _PEAK_DECAY = 0.9
-"""What is left of the peak after each measurement: a twentieth after 1.5 seconds of intervals."""
+"""The peak is multiplied by this after each measurement: a twentieth is left after 1.5 seconds."""
 
 
 class LagMeter:
     """Measures the lag of the running loop with one timer at a time.
 
-    Two ways to use it: `start` and `stop`, by an owner with a lifetime; or `touch` at each event, by what has none: it
-    measures from the first touch on, and ends by itself when nothing has touched it for an interval.
+    Call `start` and `stop`, or call `touch` at each event: it then measures until there was no `touch` for an interval.
 
     Args:
-        interval_s: seconds between two measurements, more than 0. A block of the loop that is much shorter may fall
-            between them.
+        interval_s: seconds between two measurements, more than 0. When the loop is blocked for much less, that may go
+            unnoticed.
 
     Attributes:
         lag_s: average of the recent measurements, in seconds; the newest counts most.
-        peak_s: the highest of them, fading with each further one.
-        due_at: when the timer should fire, in the loop's seconds; `math.inf` while it does not measure. A time that is
-            later than this is a lag that has not been measured yet.
+        peak_s: the highest measurement, which fades with each further one.
+        due_at: when the timer should fire, in the loop's seconds; `math.inf` while it does not measure. A later time
+            means that the loop lags now.
     """
 
     def __init__(self, interval_s: float = INTERVAL_S) -> None:
@@ -56,7 +55,7 @@ class LagMeter:
         self.touch()
 
     def stop(self) -> None:
-        """Measure no more, and forget what was measured. The timer is gone at once."""
+        """Stop the timer, and forget what was measured."""
         self._owned = self._touched = False
         self._rest()
 
@@ -64,13 +63,13 @@ class LagMeter:
         """Measure for at least one more interval."""
         self._touched = True
         loop = asyncio.get_running_loop()
-        if loop is not self._loop:  # it rests, or the loop it measured is gone
+        if loop is not self._loop:  # it does not measure, or measured another loop
             self._rest()
             self._loop = loop
             self._arm(loop)
 
     def overdue_s(self, now: float) -> float:
-        """The lag that can be told before the timer fires: how long ago it should have; 0 when it is not due."""
+        """How long the timer is overdue; 0 before it is due."""
         return max(0.0, now - self.due_at)
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:

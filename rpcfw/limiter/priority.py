@@ -1,31 +1,32 @@
-"""How much a call matters: what is refused first when not everything can be done.
+"""Priority: which calls an overloaded server refuses first.
 
-The class travels in the metadata of a call and is handed on from hop to hop. After the criticality of requests in
-Google's "Site Reliability Engineering" (chapter 21, "Handling Overload").
+It is sent in the metadata of a call, and `PropagatePriority` passes it on from hop to hop. After the criticality of
+requests in Google's "Site Reliability Engineering" (chapter 21, "Handling Overload").
 """
 
 from __future__ import annotations
 
 import enum
 
-from rpcfw.call import Call, Metadata, unpack_metadata
+from rpcfw.call import Call
 from rpcfw.errors import RpcError
+from rpcfw.metadata import Metadata, unpack_metadata
 
 PRIORITY = ":priority"
-"""The name of the metadata entry that carries it: ``critical``, ``normal`` or ``sheddable``."""
+"""The name of the metadata entry, whose value is ``critical``, ``normal`` or ``sheddable``."""
 
 _NAME = PRIORITY.encode()
 
 
 class Priority(enum.IntEnum):
-    """From what is refused last to what is refused first."""
+    """In the order in which calls are refused, the last first."""
 
     CRITICAL = 0
     """A user notices at once when it fails."""
     NORMAL = 1
-    """What a call is that does not say."""
+    """The default."""
     SHEDDABLE = 2
-    """It may fail now and then, such as a batch job that will try again."""
+    """It may fail now and then, such as a call of a batch job that tries again."""
 
     @property
     def metadata(self) -> Metadata:
@@ -37,18 +38,18 @@ _BY_NAME: dict[str | bytes, Priority] = {priority.name.lower(): priority for pri
 
 
 def stated_priority(call: Call) -> Priority | None:
-    """What a call says, None where it says nothing or nothing that is known here."""
+    """The priority that a call states; None without a known one."""
     data = call.metadata_bytes
-    if not data or _NAME not in data:  # seldom worth decoding
+    if not data or _NAME not in data:  # most metadata need not be decoded
         return None
     try:
         return _BY_NAME.get(unpack_metadata(data).get(PRIORITY, ""))
     except RpcError:
-        return None  # whoever needs the metadata will say that they cannot be read
+        return None  # the code that needs the metadata reports that they cannot be read
 
 
 def priority_of(call: Call) -> Priority:
-    """What a call says, or `Priority.NORMAL`."""
+    """The priority that a call states, or `Priority.NORMAL`."""
     if not call.metadata_bytes:
         return Priority.NORMAL
     stated = stated_priority(call)

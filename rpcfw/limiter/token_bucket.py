@@ -1,8 +1,7 @@
-"""A token bucket: so many a second on the average, and a burst of so many at once.
+"""TokenBucket: limits an average rate, and allows bursts.
 
-No I/O and no clock: the time is passed in. What has been taken is counted since the bucket was last full, instead of
-adding a little at each look, so that no rounding adds up however long it runs (ITU-T I.371 describes the same limit as
-the generic cell rate algorithm).
+No I/O and no clock: the time is passed in. Tokens taken are counted since the bucket was last full, so rounding errors
+do not add up. ITU-T I.371 describes the same limit as the generic cell rate algorithm.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import math
 
 _ROUNDING = 1e-9
-"""Part of a token that floats may be wrong by."""
+"""Share of a token by which floats may be wrong."""
 
 
 class TokenBucket:
@@ -18,7 +17,7 @@ class TokenBucket:
 
     Args:
         rate_per_s: tokens a second, more than 0.
-        burst: how many it holds, at least 1; what one second gives unless said otherwise, and at least one token.
+        burst: capacity, at least 1; by default the tokens of one second, and at least one.
 
     Raises:
         ValueError: a number is out of its range.
@@ -38,12 +37,12 @@ class TokenBucket:
         self._taken = 0.0
 
     def level(self, now: float) -> float:
-        """How many tokens it holds."""
+        """Number of tokens left."""
         level = self.burst + (now - self._full_at) * self.rate_per_s - self._taken
         return min(level, self.burst)
 
     def take(self, now: float, n: float = 1) -> bool:
-        """Take `n` tokens, or none at all when it holds fewer; whether it did."""
+        """Take `n` tokens, or none if there are fewer; whether they were taken."""
         burst, since = self.burst, self._full_at
         level = burst + (now - since) * self.rate_per_s - self._taken
         if level >= burst:
@@ -57,7 +56,7 @@ class TokenBucket:
         return True
 
     def wait_s(self, now: float, n: float = 1) -> float:
-        """Seconds until `take` could take `n`, not less: 0 when it can now, `math.inf` when the bucket is too small."""
+        """Seconds until `take` succeeds: 0 if it does now, `math.inf` if the bucket is too small."""
         if n > self.burst:
             return math.inf
         missing = n - self.level(now)

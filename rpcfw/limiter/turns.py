@@ -1,10 +1,9 @@
-"""Turns of an event loop that computes: whether calls have to wait for it all the time, and which had better not.
+"""Turns: detects an event loop that is overloaded by handlers that compute on it, and which calls to refuse.
 
-Calls that compute on the loop run one after the other, each as fast as ever. Offered too much, the loop takes in
-whatever has come, works that off in one long turn, and finds still more. Every burst makes one long turn, though, and
-is no overload; what tells is that no turn has been short for a while. After Nichols and Jacobson, "Controlling Queue
-Delay" (2012), in the form that Maurer, "Fail at Scale" (2015), gives it for servers: then calls may wait for a short
-time only, and the rest is refused at once.
+Such handlers run one after the other, so their latency does not rise. Under overload the loop reads all calls that have
+come, works them off in one long turn, and finds more. A single burst also makes a long turn, so only a series of long
+turns counts as overload. Then calls may wait for a short time only, and the rest is refused. After Nichols and
+Jacobson, "Controlling Queue Delay" (2012), as applied to servers by Maurer, "Fail at Scale" (2015).
 """
 
 from __future__ import annotations
@@ -16,17 +15,17 @@ _SHARE = 0.1
 """Weight of the newest turn in the average."""
 _SHORT = 0.5
 _PAUSE_S = 0.001
-"""When no call has come for so long, the loop has worked off what there was."""
+"""When no call has come in this time, the loop has caught up."""
 _LEAST_CALLS = 2
-"""A turn may last as long as so many calls, however long they take."""
+"""A turn may always last as long as this number of calls."""
 
 
 class Turns:
-    """Measures the turns of the running loop that have calls in them, as long as they are long.
+    """Measures the turns of the running loop in which calls begin, while these are long.
 
     Args:
-        target_s: calls do not begin later than this in a turn
-        interval_s: once none has been shorter than half of that for so long before it.
+        target_s: under overload, calls may begin this long after the start of a turn.
+        interval_s: overload means that no turn was shorter than half of `target_s` in this time.
     """
 
     __slots__ = (
@@ -46,19 +45,19 @@ class Turns:
         self._interval_s = interval_s
         self._loop: asyncio.AbstractEventLoop | None = None  # while it measures
         self._pause: asyncio.TimerHandle | None = None  # after a turn without calls
-        self._context = contextvars.Context()  # its own, or it would keep that of a call
+        self._context = contextvars.Context()  # an empty one, since a call's would be kept alive
         self._began_at = 0.0
         self._short_at = 0.0
         self._begun = 0
         self._call_s = 0.0
 
     def enter(self, loop: asyncio.AbstractEventLoop, now: float, tolerance: float = 1.0) -> bool:
-        """A call is about to begin: whether it may.
+        """Whether a call may begin.
 
         Args:
             loop: the running one.
             now: its time.
-            tolerance: times which both times are for this call.
+            tolerance: both times are multiplied by this for the call.
         """
         if loop is not self._loop:
             self._loop, self._short_at, self._pause = loop, now, None
@@ -68,7 +67,7 @@ class Turns:
             self._pause = None
             self._begin(now)
         elif self._began_at - self._short_at > self._interval_s * tolerance:
-            # This turn does not count: it may be the first, of an idle loop, and long by a single call.
+            # The present turn does not count: it may be the first after a pause, and long because of a single call.
             late_s = now - self._began_at
             if late_s > self._target_s * tolerance and late_s > _LEAST_CALLS * self._call_s:
                 return False
@@ -76,7 +75,7 @@ class Turns:
         return True
 
     def late_s(self, now: float) -> float:
-        """For how long this turn has lasted."""
+        """How long the present turn has lasted."""
         return now - self._began_at if self._loop is not None else 0.0
 
     def _begin(self, now: float) -> None:
@@ -90,7 +89,7 @@ class Turns:
         assert loop is not None
         now = loop.time()
         length_s = now - self._began_at
-        if not self._begun:  # perhaps only because the callers had no turn yet
+        if not self._begun:  # the callers may not have had their turn yet
             self._pause = loop.call_later(_PAUSE_S, self._rest, context=self._context)
         elif length_s <= self._target_s * _SHORT:
             self._rest()

@@ -1,8 +1,7 @@
-"""AdaptiveLimit: as many calls at a time as the server can do without getting slow, found out while it runs.
+"""AdaptiveLimit: a limit on calls in progress that adapts to what the server can do without getting slow.
 
-Two signals: the latency of calls beside that without load (see `limiter.gradient`), and the lag of the event loop,
-which shows calls that wait where nothing counts them: handlers that compute on the loop run one after the other, each
-of them as fast as ever.
+It uses two signals: latency compared with that without load (see `limiter.gradient`), and the lag of the event loop.
+The lag shows handlers that compute on the loop, whose latency does not rise since they run one after the other.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from rpcfw.argument_checks import check_instance, check_number
 from rpcfw.call import Call, Handler
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import CallKind
@@ -17,40 +17,38 @@ from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.gradient import Gradient
 from rpcfw.limiter.lag import LagMeter
 from rpcfw.limiter.priority import Priority, priority_of
-from rpcfw.limiter.refusal import refusal
+from rpcfw.limiter.refusal import has_run_out, refusal
 from rpcfw.limiter.turns import Turns
-from rpcfw.mistakes import check_instance, check_number
 
 _LATE = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
-"""What a call fails with when it, or what it calls in turn, is overloaded."""
-_EARLY = 0.05
-"""A caller's clock runs ahead of the server's by the way of the request: its RESET comes before the deadline here."""
+"""Codes of calls that failed for overload, here or in a service that they call."""
 _LAG_TOLERANCE = (2.0, 1.0, 0.5)
-"""By priority: so much of `max_lag_s`."""
+"""The accepted lag by priority, as a multiple of `max_lag_s`."""
 _TARGET_SHARE, _INTERVAL_SHARE = 0.1, 0.5
-"""Of `max_lag_s`: how long calls wait in a loop that is late all the time, and when it counts as such."""
+"""The two times of `limiter.turns`, as shares of `max_lag_s`."""
 _NORMAL, _UNARY = Priority.NORMAL, CallKind.UNARY
 
 
 class AdaptiveLimit:
-    """Middleware that limits calls in progress by what their latency and the event loop's lag allow.
+    """Middleware that limits calls in progress by their latency and the event loop's lag.
 
-    The limit is one for all methods; each is compared with its own latency without load. Beyond it calls are refused
-    with RESOURCE_EXHAUSTED and ``executed=False``: sheddable ones beyond 80 % of it, and normal ones beyond 90 % from
-    the first critical one on. While the loop is late by more than `max_lag_s` at this very moment, calls are refused
-    as well, sheddable ones at half of that, critical ones at twice as much. A loop that has been busy with calls for
-    half of that before a turn, without a pause, lets calls begin in the first tenth of it only (see `limiter.turns`):
-    so a burst waits, and a load that is too much for long does not make everyone wait. A call that computes for long
-    may take a quick one that comes after it in such a turn past that time.
+    All methods share one limit; each is compared with its own latency without load. Further calls are refused with
+    RESOURCE_EXHAUSTED and ``executed=False``. Sheddable calls get 80 % of the limit, and normal ones 90 % once there
+    has been a critical call.
 
-    Calls with streams last as long as somebody wants them to: they are refused as others are when they begin, but
-    count no further. Bound them with a `ConcurrencyLimit`.
+    Calls are also refused while the loop lags by more than `max_lag_s`; half of that for sheddable calls, twice as much
+    for critical ones. When the loop has been busy without a pause for half of `max_lag_s`, calls may only begin within
+    a tenth of it after the start of a turn (see `limiter.turns`). So a burst waits, while constant overload is refused.
+    A call that computes for long may delay a quick one beyond that time, which is then refused.
+
+    Calls with streams may last for any time. They are refused like others when they begin, but do not count afterwards.
+    Limit them with a `ConcurrencyLimit`.
 
     Args:
-        gradient: finds the limit; `Gradient()` unless given.
-        lag: measures the loop's lag; one of its own, which runs while there are calls, unless given. One that is
-            given is its owner's to start.
-        max_lag_s: see above, in seconds; None for a client, whose loop is not what it calls.
+        gradient: computes the limit; `Gradient()` by default.
+        lag: measures the loop's lag; by default one that runs while there are calls. If you give one, start it
+            yourself.
+        max_lag_s: in seconds; None for clients, where the loop's lag says nothing about the server.
     """
 
     def __init__(
@@ -61,8 +59,8 @@ class AdaptiveLimit:
         max_lag_s: float | None = 0.1,
     ) -> None:
         if gradient is not None:
-            mend = "AdaptiveLimit(Gradient(max_limit=200)), or ConcurrencyLimit(200) for a fixed limit"
-            check_instance(gradient, "gradient", Gradient, mend)
+            example = "AdaptiveLimit(Gradient(max_limit=200)), or ConcurrencyLimit(200) for a fixed limit"
+            check_instance(gradient, "gradient", Gradient, example)
         if lag is not None:
             check_instance(lag, "lag", LagMeter, "LagMeter()")
         if max_lag_s is not None:
@@ -80,16 +78,16 @@ class AdaptiveLimit:
 
     @property
     def limit(self) -> int:
-        """How many calls may run now."""
+        """The present limit."""
         return self._slots.limit
 
     @property
     def running(self) -> int:
-        """How many do."""
+        """Number of calls in progress."""
         return self._slots.running
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; the limit is one for all it wraps."""
+        """Wrap a handler; all that it wraps share the limit."""
         slots, lag, owns_lag, max_lag_s = self._slots, self._lag, self._owns_lag, self._max_lag_s
         turns = self._turns
 
@@ -162,10 +160,9 @@ class AdaptiveLimit:
 
 
 def _is_late(call: Call, began_at: float, error: BaseException) -> bool:
-    """Whether a failure speaks of overload: the deadline came first, or it says so."""
+    """Whether a failure is a sign of overload: its code says so, or the deadline has passed."""
     if isinstance(error, RpcError):
         return error.code in _LATE
-    deadline = (
-        call.deadline - (call.deadline - began_at) * _EARLY
-    )  # never reached where there is none: not a number
-    return isinstance(error, asyncio.CancelledError) and asyncio.get_running_loop().time() >= deadline
+    return isinstance(error, asyncio.CancelledError) and has_run_out(
+        call, began_at, asyncio.get_running_loop().time()
+    )

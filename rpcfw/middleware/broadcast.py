@@ -1,7 +1,7 @@
-"""Broadcast: a call is made at every node of its service, to clear a cache, say, or to reload a configuration.
+"""Broadcast: a call is made at every node of its service, for example to clear a cache or reload a configuration.
 
-The cluster makes the calls (`Route.every`); here their outcomes are made into one. Dubbo's cluster strategy of the same
-name.
+The cluster makes the calls (`CallRoute.every`); here their outcomes are combined. After Dubbo's cluster strategy of the
+same name.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from typing import Any, Literal
 
 import msgspec
 
-from rpcfw.call import Call, Handler, Outcomes, Route
+from rpcfw.argument_checks import check_text
+from rpcfw.call import Call, Handler
+from rpcfw.call_route import CallRoute, Outcomes
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.interface import CallKind
-from rpcfw.mistakes import check_text
 
 _TOLD = 5
-"""So many failures are told in the message; all of them are among the details."""
+"""Number of failures in the message. The details have all of them."""
 
 
 class Broadcast:
-    """Middleware of clients that makes calls at all nodes of their service, and fails where any of them fails.
+    """Middleware of clients that makes calls at all nodes of their service, and fails if any node fails.
 
-    The error has the code of the first failure, and among its details under ``outcomes`` what every node said: ``"ok"``
-    or its error. Nodes that come later do not hear of the call. Unary calls only; all others pass untouched.
+    The error has the code of the first failure. Its details have the outcome of each node as ``outcomes``: ``"ok"`` or
+    an error. Nodes that join later do not get the call. Only unary calls are broadcast; others pass unchanged.
 
     Args:
-        methods: the names of those to broadcast, as ``"shop.Cache.clear"``, or of a service for all of its methods; all
-            methods of the client where none is given.
-        result: what the caller gets: that of the ``"first"`` node, which is of the declared type, or ``"all"`` of them,
-            as a dict by address, which is for code that does not go by the declared type.
+        methods: names of methods, such as ``"shop.Cache.clear"``, or of services; by default all methods.
+        result: ``"first"`` returns the result of the first node, which has the declared type; ``"all"`` returns a dict
+            of all results by address.
     """
 
     def __init__(self, *methods: str, result: Literal["first", "all"] = "first") -> None:
@@ -48,7 +48,7 @@ class Broadcast:
             method, given = call.method, call.route
             if method.kind is not CallKind.UNARY or not self._is_meant(method.service, method.name):
                 return await handler(call)
-            route = Route(every=True)
+            route = CallRoute(every=True)
             if given is not None:
                 route.tried, route.notes = given.tried, given.notes
             result = await handler(msgspec.structs.replace(call, route=route))
@@ -62,7 +62,7 @@ class Broadcast:
             try:
                 return _together(call, outcomes, as_dict=self._all)
             finally:
-                outcomes.clear()  # errors hold the frames they have passed, which hold this list
+                outcomes.clear()  # the tracebacks of errors refer to this list: a reference cycle
 
         return broadcast
 
@@ -72,7 +72,7 @@ class Broadcast:
 
 
 def _together(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:
-    """The results, or an error when any of the nodes failed."""
+    """The results. Raises an error if any node has failed."""
     failures = [(address, error) for address, error in outcomes if isinstance(error, BaseException)]
     if failures:
         raise _error(call, outcomes, failures)

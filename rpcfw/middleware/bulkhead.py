@@ -1,4 +1,4 @@
-"""Bulkhead: no service takes the whole server. The name is that of the walls that keep a ship with a leak afloat."""
+"""Bulkhead: a limit on each service, so that none can use up the whole server."""
 
 from __future__ import annotations
 
@@ -6,28 +6,26 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from rpcfw.argument_checks import check_mapping, check_number
 from rpcfw.call import Call, Handler
-from rpcfw.items import through
+from rpcfw.items import WatchedItems, through
 from rpcfw.limiter.concurrency import Concurrency
-from rpcfw.limiter.held import HeldItems
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal
-from rpcfw.mistakes import check_mapping, check_number
 
 DEFAULT_SHARE = 0.5
 _NORMAL = Priority.NORMAL
 
 
 class Bulkhead:
-    """Middleware that lets each service have a share of `max_running` at a time, and no more.
+    """Middleware that limits the calls in progress of each service to a share of `max_running`.
 
-    So whatever one service does, the rest of `max_running` is left to the others; the shares together may be more
-    than 1, since not all are busy at once. What is over its share is refused with RESOURCE_EXHAUSTED and
-    ``executed=False``. A call that streams its reply counts until the stream is over. Priorities count as in
-    `ConcurrencyLimit`, within each share.
+    Further calls are refused with RESOURCE_EXHAUSTED and ``executed=False``. The shares may add up to more than 1,
+    since not all services are busy at once. A call that streams its reply counts until the stream ends. Within each
+    share, priorities work as in `ConcurrencyLimit`.
 
     Args:
-        max_running: what is divided, at least 1: what the server can do at a time.
+        max_running: number of calls that the server can run at a time, at least 1.
         share: of each service, more than 0 and at most 1; rounded up to whole calls.
         shares: of single services by name, such as ``{"shop.Reports": 0.1}``.
     """
@@ -54,7 +52,7 @@ class Bulkhead:
         self._slots: dict[str, Concurrency] = {}
 
     def running(self, service: str) -> int:
-        """Calls of that service that run now."""
+        """Number of calls of a service in progress."""
         slots = self._slots.get(service)
         return 0 if slots is None else slots.running
 
@@ -81,7 +79,7 @@ class Bulkhead:
                 slots.leave()
                 raise
             if call.method.kind.streams_out:
-                return through(result, lambda items: HeldItems(items, slots.leave))
+                return through(result, lambda items: WatchedItems(items, lambda _: slots.leave()))
             slots.leave()
             return result
 

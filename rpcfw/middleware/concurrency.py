@@ -1,7 +1,4 @@
-"""ConcurrencyLimit: so many calls at a time, so many more that wait for their turn, and the rest is refused at once.
-
-A call that streams its reply holds its slot until the stream is over.
-"""
+"""ConcurrencyLimit: a fixed limit on calls in progress, with a queue. Further calls are refused at once."""
 
 from __future__ import annotations
 
@@ -10,33 +7,33 @@ import contextlib
 import math
 from typing import Any
 
+from rpcfw.argument_checks import check_number
 from rpcfw.call import Call, Handler
 from rpcfw.errors import RpcError
-from rpcfw.items import through
+from rpcfw.items import WatchedItems, through
 from rpcfw.limiter.concurrency import Concurrency
-from rpcfw.limiter.held import HeldItems
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal
-from rpcfw.mistakes import check_number
 
 _NORMAL = Priority.NORMAL
 _WAITED_SHARE = 0.5
-"""The part of its remaining time that a call may wait: what is left is for the work, here or on another server."""
+"""The share of its remaining time that a call may wait; the rest is for its work, here or at another server."""
 
 
 class ConcurrencyLimit:
-    """Middleware that lets `max_running` calls run at a time, all methods of the server, or client, together.
+    """Middleware that lets at most `max_running` calls run at a time, for all methods of a server or client together.
 
-    Calls beyond it wait in a queue, if there is one: those of the highest priority first, each class in the order of
-    arrival. A call waits for `max_wait_s` and for half of what its deadline leaves at the most, and is refused at
-    once where the pace of late says that this will not do. Refused is with RESOURCE_EXHAUSTED and ``executed=False``.
+    Further calls wait in a queue, if there is one. The highest priority is served first, and each priority in the order
+    of arrival. A call waits for `max_wait_s` at most, and for half of its remaining time; if the expected wait is
+    longer, it is refused at once. Refused calls fail with RESOURCE_EXHAUSTED and ``executed=False``.
 
-    Sheddable calls get no more than 80 % of the slots; a tenth is kept for critical ones from the first of these on.
+    Sheddable calls get at most 80 % of the slots. Once there has been a critical call, a tenth is reserved for these. A
+    call that streams its reply keeps its slot until the stream ends.
 
     Args:
-        max_running: how many at a time, at least 1.
-        queue: how many more may wait; none unless given, since a server that is late is seldom helped by being later.
-        max_wait_s: how long one may wait, in seconds.
+        max_running: number of slots, at least 1.
+        queue: number of calls that may wait; by default none, since waiting seldom helps an overloaded server.
+        max_wait_s: the longest wait in seconds.
     """
 
     def __init__(self, max_running: int, *, queue: int = 0, max_wait_s: float = 1.0) -> None:
@@ -61,7 +58,7 @@ class ConcurrencyLimit:
         return self._slots.waiting
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; the slots are shared by all it wraps."""
+        """Wrap a handler; all that it wraps share the slots."""
         slots, release = self._slots, self._release
 
         async def limited(call: Call) -> Any:
@@ -74,7 +71,7 @@ class ConcurrencyLimit:
                 release()
                 raise
             if call.method.kind.streams_out:
-                return through(result, lambda items: HeldItems(items, release))
+                return through(result, lambda items: WatchedItems(items, lambda _: release()))
             release()
             return result
 
@@ -83,12 +80,12 @@ class ConcurrencyLimit:
     def _release(self) -> None:
         now = math.nan
         if self._slots.is_awaited:
-            with contextlib.suppress(RuntimeError):  # a stream that is forgotten may outlive its loop
+            with contextlib.suppress(RuntimeError):  # a forgotten stream may outlive its loop
                 now = asyncio.get_running_loop().time()
         self._slots.leave(now)
 
     async def _wait(self, call: Call, priority: Priority) -> None:
-        """Wait for a slot, which is then this call's. Raises RpcError when there will be none in time."""
+        """Wait until the call has a slot. Raises RpcError if there is none in time."""
         slots, loop = self._slots, asyncio.get_running_loop()
         now = loop.time()
         longest_s = min(self._max_wait_s, (call.deadline - now) * _WAITED_SHARE)

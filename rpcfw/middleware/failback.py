@@ -1,7 +1,7 @@
 """Failback: a notification that could not be delivered is delivered later, in the background.
 
-For calls whose caller wants no answer; it is told of success as soon as the call is queued. The queue is bounded, lives
-in memory, and ends with the process: what must not be lost belongs into a store. Dubbo's strategy of the same name.
+It is for calls that return nothing: the caller goes on as soon as the call is queued. The queue is bounded and in
+memory. Calls that must not be lost when the process ends belong in a store. After Dubbo's strategy of the same name.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Any, Self
 
 import msgspec
 
+from rpcfw.argument_checks import check_number
 from rpcfw.call import Call, Handler
-from rpcfw.chance import new_rng
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import CallKind
-from rpcfw.mistakes import check_number
+from rpcfw.rng import new_rng
 
 logger = logging.getLogger("rpcfw")
 
@@ -27,26 +27,26 @@ _AGAIN = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
 
 
 class Failback:
-    """Middleware of clients that delivers failed calls again later. Use it as ``async with``, around the client.
+    """Middleware of clients that repeats failed calls later. Use it as ``async with``, around the client.
 
         async with Failback() as failback, rpcfw.connect(url, middleware=[failback]) as client:
             await client.stub(Audit).note("ada", "has logged in")
 
-    It is for unary calls that return nothing, one-way ones among them. Only what is safe is delivered again: what
-    surely never ran, or is declared idempotent; other failures reach the caller, and so do those that find the queue
-    full. A one-way call fails only where it cannot be sent at all.
+    It applies to unary calls that return nothing, one-way calls included. Only calls that surely never ran, or are
+    declared idempotent, are queued. Other failures reach the caller, and so do all when the queue is full. A one-way
+    call only fails if it cannot be sent.
 
-    Each delivery has the time that the call had at first, without its caller's route and reply metadata. Between two
-    deliveries the wait doubles, with a jitter of a fifth.
+    Each attempt has the timeout of the original call, without the caller's route and reply metadata. The wait doubles
+    between attempts, with a jitter of a fifth.
 
     Attributes:
-        delivered: calls that were queued and have arrived.
-        lost: calls that were queued and are given up; each is logged.
+        delivered: number of queued calls that have succeeded.
+        lost: number of queued calls that were given up; each is logged.
 
     Args:
-        attempts: deliveries from the queue, before a call is given up.
-        every_s: wait before the first of them, in seconds.
-        max_queued: calls queued at a time; what fails beyond that, fails.
+        attempts: at each queued call.
+        every_s: wait before the first attempt, in seconds.
+        max_queued: number of calls in the queue.
         rng: source of the jitter.
     """
 
@@ -74,11 +74,11 @@ class Failback:
 
     @property
     def queued(self) -> int:
-        """Calls that wait to be delivered, or are being delivered."""
+        """Number of calls that wait, or are being made."""
         return len(self._queued)
 
     async def close(self) -> list[Call]:
-        """Deliver no more. What is left is logged and returned, oldest first. May be called again."""
+        """Stop. Logs and returns the calls that are left, oldest first. May be called again."""
         self._closed = True
         tasks, left = list(self._queued), list(self._queued.values())
         self._queued.clear()

@@ -1,4 +1,4 @@
-"""Failsafe: a call that fails gives a stand-in instead of an error, for what one can do without, such as an audit log.
+"""Failsafe: a call that fails returns a default instead of an error, for what one can do without, such as an audit log.
 
 The failure is logged. For answers that depend on the arguments there is `Fallback`.
 """
@@ -6,35 +6,36 @@ The failure is logged. For answers that depend on the arguments there is `Fallba
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import math
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Self
+from typing import Any
 
 from rpcfw.call import Call, Handler
 from rpcfw.errors import RpcError
-from rpcfw.items import is_cancel_safe, through
+from rpcfw.items import WatchedItems, through
 
 logger = logging.getLogger("rpcfw")
 
-_EACH_S = 1.0
-"""An outage is told of once in this time, with the number of calls that failed since."""
+_LOG_INTERVAL_S = 1.0
+"""At most one line in this time, with the number of calls that have failed since the last one."""
 
 
 class Failsafe:
-    """Middleware of clients under which no call raises `RpcError`.
+    """Middleware of clients that lets no call raise an `RpcError`.
 
-    Declared errors are answers and arrive. A stream that breaks just ends. The log has a warning a second at the most,
-    with the last error and how many there were. Put it first, so that what is below, such as `Retry`, has its chance.
+    Declared errors still arrive. A stream that fails ends early. The log has one warning a second at most, with the
+    last error and the number of failures. Put it before `Retry`, which then tries first.
 
     Args:
-        result: what a failed call gives, or a function of the call and the error that gives it.
+        result: what a failed call returns, or a function of the call and the error that returns it.
     """
 
     def __init__(self, result: Any | Callable[[Call, RpcError], Any] = None) -> None:
         self._result = result
-        self._told_at = -math.inf
-        self._untold = 0
+        self._logged_at = -math.inf
+        self._unlogged = 0
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler."""
@@ -44,50 +45,29 @@ class Failsafe:
             try:
                 result = await handler(call)
             except RpcError as error:
-                self._tell(call, error)
+                self._log(call, error)
                 if streams_out:
                     return _nothing()
                 return self._result(call, error) if callable(self._result) else self._result
-            return through(result, lambda items: _Items(items, call, self._tell)) if streams_out else result
+            if streams_out:
+                return through(result, lambda items: WatchedItems(items, functools.partial(self._end, call)))
+            return result
 
         return failsafe
 
-    def _tell(self, call: Call, error: RpcError) -> None:
-        now = asyncio.get_running_loop().time()
-        self._untold += 1
-        if now < self._told_at + _EACH_S:
-            return
-        others = f" (and {self._untold - 1} more since the last such line)" if self._untold > 1 else ""
-        logger.warning("%s failed, and is done without: %s%s", call.method.path, error, others)
-        self._told_at, self._untold = now, 0
-
-
-class _Items:
-    """The items, or batches, of a reply; they just end where it breaks."""
-
-    __slots__ = ("_call", "_items", "_tell")
-
-    def __init__(self, items: Any, call: Call, tell: Callable[[Call, RpcError], None]) -> None:
-        self._items = items
-        self._call = call
-        self._tell = tell
-
-    @property
-    def cancel_safe(self) -> bool:
-        return is_cancel_safe(self._items)
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Any:
-        try:
-            return await self._items.__anext__()
-        except RpcError as error:
-            self._tell(self._call, error)
+    def _end(self, call: Call, error: BaseException | None) -> None:
+        if isinstance(error, RpcError):
+            self._log(call, error)
             raise StopAsyncIteration from None
 
-    async def aclose(self) -> None:
-        await self._items.aclose()
+    def _log(self, call: Call, error: RpcError) -> None:
+        now = asyncio.get_running_loop().time()
+        self._unlogged += 1
+        if now < self._logged_at + _LOG_INTERVAL_S:
+            return
+        others = f" (and {self._unlogged - 1} more since the last such warning)" if self._unlogged > 1 else ""
+        logger.warning("%s failed, and the caller goes on without it: %s%s", call.method.path, error, others)
+        self._logged_at, self._unlogged = now, 0
 
 
 async def _nothing() -> AsyncIterator[Any]:

@@ -1,7 +1,6 @@
-"""Fallback: where a call fails, a function of this process or another service answers; or always, as a mock.
+"""Fallback: when a call fails, a local function or another service answers it; or always, as a mock.
 
-Dubbo's service degradation, ``mock=fail:`` and ``mock=force:``. For one stand-in whatever the arguments there is
-`Failsafe`.
+After Dubbo's service degradation, ``mock=fail:`` and ``mock=force:``. `Failsafe` returns one value for all calls.
 """
 
 from __future__ import annotations
@@ -10,30 +9,31 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from typing import Any
 
+from rpcfw.argument_checks import check_function, check_mapping
 from rpcfw.call import Call, Handler
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import CallKind, MethodSpec
-from rpcfw.mistakes import check_function, check_mapping
 
 DEGRADED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
-"""The codes of a service that does badly; all others say something about the call."""
+"""The codes of an unhealthy service. All others are due to the call."""
 
 
 class Fallback:
-    """Middleware of clients that has failed calls answered by something else.
+    """Middleware of clients that gets the result of a failed call from elsewhere.
 
         Fallback({"shop.Orders.get": from_cache})           # a function with the parameters of the method, async or not
         Fallback({"shop.Orders": client.stub(OldOrders)})   # or an object that has the methods
         Fallback({"shop.Orders": FakeOrders()}, force=True) # a mock: the service is never called
 
-    A method without an answer passes untouched, and so does one with streams, unless forced. An error of the answer
-    itself reaches the caller, with the failure of the call as its context. A local answer knows no deadline.
+    Calls of other methods pass unchanged, and so do calls with streams, unless forced. If the fallback itself raises an
+    error, the caller gets that, with the failure of the call as its context. The deadline does not apply to a local
+    function.
 
     Args:
-        answers: by the name of a method or of a service; a method's own counts more.
-        codes: which errors are answered so. Declared errors are answers already.
-        when: instead of the codes, a function of the call and the error that says which.
-        force: never make the call.
+        answers: by the names of methods or services; that of a method has precedence.
+        codes: the errors for which the fallback is used. Declared errors always reach the caller.
+        when: used instead of `codes`: a function of the call and the error that returns a bool.
+        force: use the fallback without making the call.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ async def _ask(answer: Callable[..., Any], call: Call) -> Any:
 
 
 async def _closable(items: Any) -> AsyncIterator[Any]:
-    """Any iterator of items as what a stub reads, which it can close."""
+    """Items from any async iterator as a generator, since a stub closes the stream that it reads."""
     async for item in items:
         yield item
 

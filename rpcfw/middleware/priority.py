@@ -1,21 +1,22 @@
-"""CarryPriority: calls say how much they matter, and what is called on their behalf says the same."""
+"""PropagatePriority: gives calls a priority, and passes it on to the calls made while serving them."""
 
 from __future__ import annotations
 
-from rpcfw.call import NO_METADATA, Handler
+from rpcfw.argument_checks import check_instance
+from rpcfw.call import Handler
 from rpcfw.limiter.priority import PRIORITY, Priority
+from rpcfw.metadata import NO_METADATA
 from rpcfw.middleware.propagate import propagating
-from rpcfw.mistakes import check_instance
 
 
-class CarryPriority:
-    """Client middleware that marks each call with a priority for the limits of servers to go by.
+class PropagatePriority:
+    """Client middleware that marks each call with a priority, which the limits of servers use.
 
-    A call keeps the one it was given with ``rpcfw.with_options(stub, metadata=Priority.CRITICAL.metadata)``. Else it
-    inherits that of the call that is being served, so that it holds from hop to hop; else it gets `default`.
+    A call keeps the priority that it was given by ``rpcfw.with_options(stub, metadata=Priority.CRITICAL.metadata)``.
+    Otherwise it gets that of the call being served, from hop to hop, or else `default`.
 
     Args:
-        default: of calls that begin here; None sends nothing, which servers take for `Priority.NORMAL`.
+        default: of calls that are made while none is being served. None sends nothing: `Priority.NORMAL` for servers.
     """
 
     def __init__(self, default: Priority | None = None) -> None:
@@ -27,3 +28,6 @@ class CarryPriority:
         """Wrap a handler."""
         default = NO_METADATA if self._default is None else self._default.metadata
         return propagating(handler, [PRIORITY], default)
+
+
+CarryPriority = PropagatePriority  # the older name

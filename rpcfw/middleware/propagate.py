@@ -1,7 +1,7 @@
-"""Propagate: chosen metadata of the call being served goes with the calls made on its behalf, hop after hop.
+"""Propagate: passes chosen metadata of the call being served on to the calls that its handler makes, hop after hop.
 
-`CarryPriority` is the same for the priority. What serves a call is known by its context variables, which tasks and
-`asyncio.to_thread` take along; after OpenTelemetry's baggage.
+`PropagatePriority` does the same for the priority. The call being served is found by a context variable, which tasks
+and `asyncio.to_thread` inherit. After OpenTelemetry's baggage.
 """
 
 from __future__ import annotations
@@ -11,34 +11,33 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.call import NO_METADATA, Call, Handler, Metadata, pack_metadata, serving, unpack_metadata
+from rpcfw.argument_checks import check_text
+from rpcfw.call import Call, Handler, serving
 from rpcfw.errors import RpcError
-from rpcfw.mistakes import check_text
-
-_ON_BEHALF_OF = "on-behalf-of"  # part of the wire; `Login` believes it of services
+from rpcfw.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
+from rpcfw.principal import ON_BEHALF_OF
 
 
 class Propagate:
-    """Client middleware that hands metadata on from the call being served to those that its handler makes.
+    """Client middleware that passes metadata on from the call being served to those that its handler makes.
 
         rpcfw.connect(url, middleware=[Propagate("user", "tenant", "x-request-id")])
 
-    A call keeps what it was given itself, with ``with_options(metadata=...)``. What a middleware of the server has
-    added or taken out counts, not what came over the wire. Calls that serve no other one, and those made within
-    `rpcfw.detached`, get nothing.
+    Metadata that a call was given by ``with_options(metadata=...)`` take precedence. Changes by the server's middleware
+    are passed on. Calls that are made while none is being served, or within `rpcfw.detached`, get nothing.
 
-    It holds in tasks, in blocking methods that a server runs in a thread, and for blocking clients that they use; not
-    in another process.
+    It works in tasks, in blocking methods that a server runs in a thread, and with the blocking clients that they use,
+    but not in another process.
 
     Args:
-        names: of metadata, in lower case. Those of rpcfw itself, which begin with a colon, say something about one call
-            and are refused, as is ``on-behalf-of``: `rpcfw.auth.OnBehalf` sends that.
+        names: of metadata, in lower case. Names of rpcfw itself, which begin with a colon, are refused since they
+            belong to a single call; so is ``on-behalf-of``, which `rpcfw.auth.OnBehalf` sends.
     """
 
     def __init__(self, *names: str) -> None:
         if not names:
             raise ValueError(
-                'Propagate() hands nothing on: name the metadata, as in Propagate("user", "tenant")'
+                'Propagate() passes nothing on: name the metadata, as in Propagate("user", "tenant")'
             )
         for name in names:
             check_text(name, "names", 'Propagate("user", "tenant")')
@@ -47,9 +46,9 @@ class Propagate:
                     f"names: {name!r} is no name of metadata, which are in lower case: {name.lower()!r}"
                 )
             if name.startswith(":"):
-                fix = "; use CarryPriority()" if name == ":priority" else ""
+                fix = "; use PropagatePriority()" if name == ":priority" else ""
                 raise ValueError(f"names: {name!r} is rpcfw's own, and about one call only{fix}")
-            if name == _ON_BEHALF_OF:
+            if name == ON_BEHALF_OF:
                 raise ValueError(
                     f"names: a stranger who sends {name!r} to a public method would pose as any user further on; "
                     "use rpcfw.auth.OnBehalf(), which names who has logged in"
@@ -62,20 +61,22 @@ class Propagate:
 
 
 def propagating(handler: Handler, names: Collection[str], default: Metadata = NO_METADATA) -> Handler:
-    """A handler whose calls have these names of the metadata of the call being served, where that has them.
+    """A handler whose calls get these metadata from the call being served.
 
     Args:
         handler: makes the calls.
-        names: to hand on.
-        default: for the names that it has not, or where no call is being served.
+        names: of the metadata.
+        default: used if the call being served lacks a name, or if there is none.
     """
-    # Most calls come with the metadata of the last one: that of the call served, what it hands on, and the call's own.
+    # The results for the last call are cached, since most calls have the same metadata.
     served, handed_on = b"", pack_metadata(default)
     own, merged = b"", handed_on
 
     def propagate(call: Call) -> Awaitable[Any]:
         nonlocal served, handed_on, own, merged
         origin = serving()
+        if origin is None and not default:
+            return handler(call)
         data = b"" if origin is None else origin.metadata_bytes
         if data != served:
             handed_on = pack_metadata({**default, **_chosen(data, names)})
@@ -93,6 +94,6 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
 def _chosen(data: bytes, names: Collection[str]) -> Metadata:
     try:
         metadata = unpack_metadata(data) if data else NO_METADATA
-    except RpcError:  # the code that needs them says that they cannot be read
+    except RpcError:  # the code that needs them reports that they cannot be read
         return NO_METADATA
     return {name: value for name, value in metadata.items() if name in names}

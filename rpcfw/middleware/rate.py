@@ -1,4 +1,4 @@
-"""RateLimit: so many calls a second, of all together or of each caller, service or method."""
+"""RateLimit: a limit on calls per second, for all together or for each caller, service or method."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any
 
+from rpcfw.argument_checks import check_function, check_number
 from rpcfw.call import Call, Handler
 from rpcfw.limiter.refusal import refusal
 from rpcfw.limiter.token_bucket import TokenBucket
-from rpcfw.mistakes import check_function, check_number
 
 MAX_KEYS = 10_000
 
 
 class RateLimit:
-    """Middleware that lets `rate_per_s` calls begin a second, and `burst` at once after a pause.
+    """Middleware that lets `rate_per_s` calls begin per second, and up to `burst` at once after a pause.
 
-    The rest is refused with RESOURCE_EXHAUSTED and ``executed=False``; the error says in its details, as
-    `retry_after_s`, when there is room again, which `Retry` heeds.
+    Further calls are refused with RESOURCE_EXHAUSTED and ``executed=False``. The details of the error say when the next
+    call may begin, as `retry_after_s`; `Retry` waits for that.
 
     Args:
-        rate_per_s: calls a second, more than 0.
-        burst: how many at once; what one second gives unless said otherwise, and at least one.
-        key: calls with the same key share a limit: `per_caller`, `per_service`, `per_method` or a function of yours;
-            all calls share one unless given.
-        max_keys: how many keys are remembered; of more, the one unused for longest is forgotten, and begins anew.
+        rate_per_s: calls per second, more than 0.
+        burst: number of calls at once; by default those of one second, and at least one.
+        key: calls with the same key share a limit: `per_caller`, `per_service`, `per_method` or your own function. By
+            default all calls share one.
+        max_keys: number of keys that are remembered. When there are more, the one unused for longest begins anew.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class RateLimit:
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; the limits are shared by all it wraps."""
+        """Wrap a handler; all that it wraps share the limits."""
         key, bucket_of, shared = self._key, self._bucket, self._all
 
         async def limited(call: Call) -> Any:
@@ -71,7 +71,7 @@ class RateLimit:
 
     @property
     def keys(self) -> int:
-        """How many keys are remembered."""
+        """Number of keys that are remembered."""
         return len(self._buckets)
 
     def _bucket(self, key: Hashable) -> TokenBucket:
@@ -87,7 +87,7 @@ class RateLimit:
 
 
 def per_caller(call: Call) -> str:
-    """A key: the subject of the caller's certificate where there is one, else its host, over all its connections."""
+    """A key: the subject of the caller's certificate, or else its host."""
     peer = call.peer
     if peer.endswith(")") and " (" in peer:
         return peer[peer.index(" (") + 2 : -1]

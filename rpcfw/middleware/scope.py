@@ -1,4 +1,4 @@
-"""only_for: middleware for the calls of one interface, some of its methods, or those that bear a marker."""
+"""only_for: middleware for the calls of one interface, some of its methods, or methods with a marker."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import functools
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any
 
+from rpcfw.argument_checks import check_middleware, shown
 from rpcfw.call import Call, Handler, Middleware, chain
 from rpcfw.interface import Marker, MethodSpec, specs_of
-from rpcfw.mistakes import check_middleware, shown
 
 
 def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -> Middleware:
-    """Middleware that wraps only some calls, on either side; all others pass it by.
+    """Middleware that wraps only some calls, on either side.
 
         only_for(Orders, audit, methods=["place", "cancel"])
 
     Args:
-        what: an interface, or the class of a marker, for all methods that bear one.
+        what: an interface, or the class of a marker for all methods that have one.
         middleware: for those calls, the first outermost.
         methods: names of the interface's methods; by default all of them.
 
@@ -27,7 +27,7 @@ def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -
     """
     if not isinstance(what, type):
         raise TypeError(
-            f"only_for({shown(what)}, ...) names no interface: write only_for(Orders, ...), the class first"
+            f"only_for({shown(what)}, ...) names no interface: write only_for(Orders, ...), with the class first"
         )
     if not middleware:
         raise TypeError(
@@ -43,7 +43,7 @@ class _Scoped:
     """Wraps the calls of the chosen methods.
 
     Attributes:
-        scoped: what it wraps them in; a client looks for retries there.
+        scoped: the middleware; a client looks for retries there.
     """
 
     def __init__(self, middleware: Sequence[Middleware], chosen: Callable[[MethodSpec], bool]) -> None:
@@ -51,13 +51,13 @@ class _Scoped:
         self._chosen = chosen
 
     def handles_at(self, method: MethodSpec) -> Sequence[type[Marker]]:
-        """The markers of a method that this sees to."""
+        """The markers of a method that the middleware implements."""
         return [kind for wrap in self.scoped if self._chosen(method) for kind in getattr(wrap, "handles", ())]
 
     def __call__(self, handler: Handler) -> Handler:
         wrapped, chosen = chain(self.scoped, handler), self._chosen
 
-        @functools.wraps(wrapped)  # so that others see what stands behind
+        @functools.wraps(wrapped)  # so that `Retry` finds what it wraps
         def choose(call: Call) -> Awaitable[Any]:
             return (wrapped if chosen(call.method) else handler)(call)
 
@@ -67,7 +67,7 @@ class _Scoped:
 def _marked(kind: type[Marker], methods: Sequence[str]) -> Callable[[MethodSpec], bool]:
     if methods:
         raise TypeError(
-            f"methods={methods!r}: {kind.__name__} is a marker, and the methods are those that bear it"
+            f"methods={methods!r}: {kind.__name__} is a marker, and the methods are those that have it"
         )
     return lambda method: method.marker(kind) is not None
 

@@ -1,13 +1,13 @@
-"""rpcfw's own registry, an ordinary rpcfw service: `serve` it, find services by ``rpcfw://``, and servers by names.
+"""rpcfw's own registry: `serve` runs one, and the URL ``rpcfw://host:port`` registers and finds services in it.
 
-Servers and clients need nothing of this but the URL. `bind` and `lookup` give names to single servers, as in Java RMI.
+Servers and clients only need the URL. `bind` and `lookup` give names to single servers, as in Java RMI.
 """
 
 from rpcfw.naming.interface import NameService
+from rpcfw.naming.limits import Bounds, RegistryLimits
 from rpcfw.naming.names import Binding, bind, lookup, names, rebind, unbind
 from rpcfw.naming.registry import NamingRegistry
 from rpcfw.naming.server import NameServer, serve
-from rpcfw.naming.table import Bounds
 
 __all__ = [
     "Binding",
@@ -15,6 +15,7 @@ __all__ = [
     "NameServer",
     "NameService",
     "NamingRegistry",
+    "RegistryLimits",
     "bind",
     "lookup",
     "names",

@@ -1,4 +1,4 @@
-"""The URLs of rpcfw's own registry, ``rpcfw://host:port,host:port/name?timeout_s=5``, and what stands in them."""
+"""Parses the URLs of rpcfw's own registry: ``rpcfw://host:port,host:port/name?timeout_s=5``."""
 
 from __future__ import annotations
 
@@ -7,15 +7,14 @@ from urllib.parse import unquote
 
 from rpcfw.endpoint import Endpoint
 from rpcfw.naming.interface import DEFAULT_PORT
-from rpcfw.registry.remote import seconds, split_options
+from rpcfw.registry.remote import TIMEOUT_S, seconds, split_options
 
-TIMEOUT_S = 5.0
 _TLS = frozenset({"ca", "cert", "key", "hostname"})
 _OPTIONS = _TLS | {"tls", "timeout_s"}
 
 
 def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
-    """The endpoints in a URL, the name in its path, and the time that questions may take, in seconds.
+    """The endpoints in a URL, the name in its path, and the timeout in seconds.
 
     Raises ValueError that names what is wrong.
     """
@@ -37,7 +36,7 @@ def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
 
 
 def url_of(address: str) -> str:
-    """A registry's URL by the address of its endpoint, for what is told to people."""
+    """The URL of the registry at an address, for messages."""
     scheme, _, where = address.partition("://")
     return f"rpcfw://{where}{'?tls=1' if scheme == 'tls' else ''}"
 

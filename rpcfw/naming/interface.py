@@ -1,7 +1,7 @@
-"""What rpcfw's own registry is asked and says: an ordinary service, `NameService`, and its messages.
+"""The service of rpcfw's own registry, `NameService`, and its messages.
 
-Whoever speaks rpcfw can ask it; nothing here keeps or decides anything. The shape is that of Jini's and Java RMI's
-registries: leases that the registry grants, and names that are bound to one server each.
+Any rpcfw client can call it. The registry grants leases to servers, and binds each name to one server, like the
+registries of Jini and Java RMI. The classes here are part of the protocol: their names and fields must not change.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from rpcfw.interface import idempotent, service
 REGISTRY = "rpcfw.Registry"
 DEFAULT_PORT = 7400
 LEASE_S = 10.0
-"""How long a registration outlives its server, unless the registry is told otherwise."""
+"""How long a registration remains after its server has died, by default."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Terms:
-    """What a registry says to who begins a session.
+    """The first message of a session.
 
     Attributes:
-        run: names this run of the registry; another one knows nothing of what this one was told.
-        lease_s: how long what it is told holds without a renewal.
+        run: identifies this run of the registry. A new run has lost all registrations.
+        lease_s: length of a lease.
     """
 
     run: str
@@ -33,13 +33,13 @@ class Terms:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Claim:
-    """A name that is to be bound.
+    """A request to bind a name.
 
     Attributes:
-        name: any text of at most `MAX_NAME` characters.
-        number: tells this claim from an earlier one of the same process for the same name.
-        registration: what it is to stand for, as `Registration.to_json` writes it.
-        replace: whether it may be taken from another.
+        name: printable text of at most `MAX_NAME` characters.
+        number: distinguishes this claim from earlier ones of the same process for the same name.
+        registration: the server to bind it to, in the form of `Registration.to_json`.
+        replace: whether the name may be taken from another process.
     """
 
     name: str
@@ -50,13 +50,13 @@ class Claim:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refusal:
-    """Something that the registry does not keep.
+    """A registration or name that the registry does not keep.
 
     Attributes:
-        what: the key of a registration, or a name.
-        is_name: which of the two.
-        code: why, as a number of `Code`.
-        message: why, in words.
+        what: the key of the registration, or the name.
+        is_name: whether it is a name.
+        code: the reason, as a number of `Code`.
+        message: the reason as a sentence.
     """
 
     what: str
@@ -67,7 +67,7 @@ class Refusal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Granted:
-    """What was asked for is kept, but for what is refused, for `lease_s` seconds from now on."""
+    """A lease of `lease_s` seconds was granted or renewed for everything except what is in `refused`."""
 
     lease_s: float
     refused: list[Refusal] = dataclasses.field(default_factory=list)
@@ -75,12 +75,12 @@ class Granted:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listed:
-    """One registration.
+    """A registration in a snapshot.
 
     Attributes:
-        address: of the server.
-        registration: as `Registration.to_json` writes it.
-        put_at: since when it is so, in seconds of the registry's clock.
+        address: the server's address.
+        registration: in the form of `Registration.to_json`.
+        put_at: when it was made, in seconds of the registry's clock.
     """
 
     address: str
@@ -93,11 +93,11 @@ class Snapshot:
     """All registrations of a service.
 
     Attributes:
-        revision: tells states of the service apart, within one run.
-        now: the registry's clock.
-        settling_s: the registry has started lately; for so many seconds more it may not know all.
-        registrations: none where the asker knows this revision already.
-        is_alone: the registry has lost the others that it agrees with; what one of them says is newer.
+        revision: changes with the registrations, within one run of the registry.
+        now: the time on the registry's clock.
+        settling_s: above 0 after a restart of the registry: for this number of seconds the list may be incomplete.
+        registrations: None if the client has this revision already.
+        is_alone: the registry has lost contact with the other members of a replicated registry, so its data may be old.
     """
 
     revision: int
@@ -109,7 +109,7 @@ class Snapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bound:
-    """A name and what it stands for; `age_s` is for how many seconds it has done so."""
+    """A name and the server it is bound to; `age_s` is the number of seconds since then."""
 
     name: str
     registration: str
@@ -118,7 +118,7 @@ class Bound:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Answer:
-    """What a name stands for: None when it is not bound, though perhaps only not yet while `settling_s` is above 0."""
+    """The result of `find`. None when the name is not bound, or while `settling_s` is above 0 perhaps not yet."""
 
     bound: Bound | None
     settling_s: float
@@ -126,61 +126,62 @@ class Answer:
 
 @service(REGISTRY)
 class NameService(Protocol):
-    """Keeps who offers what, as long as they renew their leases, and names for single servers."""
+    """Keeps the registrations of services and the names of single servers while their leases are renewed."""
 
     def session(self) -> AsyncIterator[Terms]:
-        """Say once what holds here, and stay as long as the registry does: its end tells that the registry went."""
+        """Send the terms once, and keep the stream open. It ends when the registry shuts down."""
         ...
 
     @idempotent
     async def register(
         self, lease: str, number: int, registrations: list[str], names: list[Claim]
     ) -> Granted:
-        """Keep exactly this from now on under a lease; what it kept before and is not mentioned goes.
+        """Keep exactly these registrations and names under a lease, and remove all others that it had.
 
         Args:
-            lease: a text that nobody else can guess; the lease is made when it is not known.
-            number: grows with each change, so that a request which arrives late changes nothing (ABORTED).
-            registrations: as `Registration.to_json` writes them; each takes its endpoint's place from who had it.
-            names: those that are to be bound.
+            lease: the lease's ID, which nobody else can guess. An unknown lease is created.
+            number: grows with each change, so that a delayed request is refused (ABORTED).
+            registrations: in the form of `Registration.to_json`. Each replaces another process's registration of the
+                same endpoint.
+            names: the names to bind.
 
-        RESOURCE_EXHAUSTED when this client holds too much already; INVALID_ARGUMENT for what is no registration.
+        RESOURCE_EXHAUSTED at a limit; INVALID_ARGUMENT for an invalid registration or name.
         """
         ...
 
     @idempotent
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """Keep on what was registered with this number. None when that is not known: register again."""
+        """Renew a lease. None when the registry does not know it with this number: register again."""
         ...
 
     @idempotent
     async def withdraw(self, lease: str, number: int) -> None:
-        """Keep nothing under this lease any more."""
+        """Remove everything under a lease."""
         ...
 
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:
-        """All registrations of a service: at once, and again after each change; several changes may come as one.
+        """All registrations of a service, at once and again after each change. Several changes may come as one.
 
-        Who gives the run and the revision known is not told again what it knows.
+        A client that resumes gives the run and the revision it knows, and does not get the same list again.
         """
         ...
 
     @idempotent
     async def services(self) -> list[str]:
-        """The names of all services that have a registration."""
+        """The names of all services that have registrations."""
         ...
 
     @idempotent
     async def find(self, name: str) -> Answer:
-        """What a name stands for."""
+        """Find the server that a name is bound to."""
         ...
 
     @idempotent
     async def names(self) -> list[Bound]:
-        """All names, and what they stand for."""
+        """All names and their servers."""
         ...
 
     @idempotent
     async def unbind(self, name: str) -> bool:
-        """Take a name from whoever has it. False when it was not bound."""
+        """Remove a name, whichever process has bound it. False when it was not bound."""
         ...

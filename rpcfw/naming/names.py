@@ -1,7 +1,8 @@
-"""Names for single servers: `bind`, `rebind`, `unbind`, `lookup`, `names`. After ``java.rmi.Naming``.
+"""Names for single servers: `bind`, `rebind`, `unbind`, `lookup` and `names`, after ``java.rmi.Naming``.
 
-A name stands for one service at one endpoint, unlike a service in the registry, which any number of servers offer. It
-lives as long as its binder's lease. A stub that was looked up stays with its server; it does not follow a rebind.
+A name stands for one service at one endpoint, while any number of servers may register a service. The name exists as
+long as the lease of the process that bound it. A stub from `lookup` stays with its server and does not follow a
+`rebind`.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from typing import Any, Self, TypeVar
 
 from rpcfw.call import Middleware
 from rpcfw.client import DEFAULT_TIMEOUT_S, Client
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import ServiceSpec, spec_of
 from rpcfw.naming.address import endpoints_of
-from rpcfw.naming.holdings import Held
+from rpcfw.naming.desired_state import DesiredEntry
 from rpcfw.naming.interface import Answer, Bound
+from rpcfw.naming.limits import MAX_NAME, check_words
 from rpcfw.naming.registry import NamingRegistry
-from rpcfw.naming.table import MAX_NAME, check_words
 from rpcfw.registry.registration import Registration, from_network
 from rpcfw.server import Server
 from rpcfw.transport import Transport
@@ -31,16 +32,16 @@ from rpcfw.transport import Transport
 S = TypeVar("S")
 
 _AGAIN_S = 0.25
-"""A registry that has just started is asked again after this time."""
+"""A registry that has just started is asked again after this time, in case the name is not bound yet."""
 _NEAR = 3
 
 
 class Binding:
-    """A name that stands for a server while the block runs. Draining the server gives it back first.
+    """Binds a name to a server while the block runs. Draining the server unbinds it first.
 
     Attributes:
-        name: the name.
-        registration: what it stands for; known once the block is entered.
+        name: the name that is bound.
+        registration: the server it is bound to; set when the block is entered.
     """
 
     def __init__(
@@ -56,13 +57,13 @@ class Binding:
         self._spec = spec_of(interface) if interface is not None else None
         self._advertise = advertise
         self._replace = replace
-        self._held: Held | None = None
+        self._held: DesiredEntry | None = None
         self._stack = contextlib.AsyncExitStack()
         self.registration: Registration
 
     @property
     def lost(self) -> str:
-        """How the name was taken by another; empty while it is bound."""
+        """How another process took the name; empty while it is bound."""
         return self._held.lost if self._held is not None else ""
 
     async def __aenter__(self) -> Self:
@@ -82,7 +83,7 @@ class Binding:
         await self.leave()
 
     async def leave(self) -> None:
-        """Give the name back. May be called again; draining the server calls it first."""
+        """Unbind the name. May be called again; draining the server calls it first."""
         stack, self._stack = self._stack, contextlib.AsyncExitStack()
         await stack.aclose()
 
@@ -108,19 +109,19 @@ def bind(
     *,
     advertise: str | Endpoint | None = None,
 ) -> Binding:
-    """Let a name stand for a server while the block runs.
+    """Bind a name to a server while the block runs.
 
         async with rpcfw.serve(Shop()) as server, rpcfw.naming.bind("rpcfw://10.0.0.5:7400/orders", server):
             await server.wait_closed()
 
     Args:
-        url: of the registry, with the name as its path.
-        target: a server that is serving when the block is entered, or the endpoint of one.
-        interface: which of its services; may be left out for a server that has only one.
-        advertise: where clients reach the server, if not where it listens.
+        url: the registry's URL, with the name as its path.
+        target: a server, which must be serving when the block is entered, or the endpoint of one.
+        interface: which of its services; optional if the server has only one.
+        advertise: the endpoint for clients, if it differs from where the server listens.
 
     Raises:
-        ValueError: the URL names no registry or no name, or it is not clear which service is meant.
+        ValueError: the URL has no registry or no name, or the server has several services and `interface` is missing.
         RpcError: on entering. ALREADY_EXISTS when the name is bound; UNAVAILABLE when no registry can be reached.
     """
     return Binding(url, target, interface, advertise, replace=False)
@@ -133,12 +134,12 @@ def rebind(
     *,
     advertise: str | Endpoint | None = None,
 ) -> Binding:
-    """As `bind`, but the name is taken from who has it; there `Binding.lost` then says so."""
+    """Like `bind`, but takes the name from another process that has it. There, `Binding.lost` says so."""
     return Binding(url, target, interface, advertise, replace=True)
 
 
 async def unbind(url: str) -> None:
-    """Take a name from whoever has bound it. Raises RpcError NOT_FOUND, or UNAVAILABLE."""
+    """Remove a name, even if another process has bound it. Raises RpcError NOT_FOUND or UNAVAILABLE."""
     registry, name = _opened(url)
     async with _closing(registry):
         if not any(await registry.ask(lambda asked: asked.unbind(name))):
@@ -146,7 +147,7 @@ async def unbind(url: str) -> None:
 
 
 async def names(url: str) -> dict[str, Registration]:
-    """All names in a registry, and what they stand for. Raises RpcError UNAVAILABLE."""
+    """All names in a registry, with their servers. Raises RpcError UNAVAILABLE."""
     registry = NamingRegistry.from_url(url)
     async with _closing(registry):
         return await _names(registry)
@@ -162,23 +163,23 @@ async def lookup(
     options: ConnectionOptions | None = None,
     transports: Mapping[str, Transport] | None = None,
 ) -> AsyncIterator[S]:
-    """A stub of what a name stands for, typed as the interface. Its client is closed at the end of the block.
+    """A stub for the server that a name is bound to, typed as the interface. The block closes its client.
 
         async with rpcfw.naming.lookup("rpcfw://10.0.0.5:7400/orders", Orders) as orders:
             print(await orders.get(7))
 
     Args:
-        url: of the registry, with the name as its path.
-        interface: of the service that the name stands for.
-        timeout_s: of unary calls, as for `rpcfw.connect`,
-        middleware: and the rest as well.
+        url: the registry's URL, with the name as its path.
+        interface: the interface of the service.
+        timeout_s: for unary calls; this and the following as for `rpcfw.connect`.
+        middleware: see there.
         options: see there.
-        transports: see there; they are also how the registry is reached.
+        transports: see there; the connection to the registry uses them too.
 
     Raises:
-        ValueError: the URL names no registry or no name.
-        RpcError: NOT_FOUND when the name is not bound, with those that are like it; FAILED_PRECONDITION when it stands
-            for another service; UNAVAILABLE when no registry can be reached.
+        ValueError: the URL has no registry or no name.
+        RpcError: NOT_FOUND when the name is not bound, with similar names; FAILED_PRECONDITION when it is bound to
+            another service; UNAVAILABLE when no registry can be reached.
     """
     registry, name = _opened(url, transports)
     async with _closing(registry):
@@ -187,7 +188,7 @@ async def lookup(
     if found.service != spec.name:
         raise RpcError(
             Code.FAILED_PRECONDITION,
-            f"{name!r} stands for {found.service} at {found.endpoint.address}, not for {spec.name}; look it up with "
+            f"{name!r} is bound to {found.service} at {found.endpoint.address}, not to {spec.name}; look it up with "
             "the interface of that service",
             executed=False,
         )
@@ -217,7 +218,7 @@ async def _closing(registry: NamingRegistry) -> AsyncIterator[None]:
 
 
 async def _find(registry: NamingRegistry, name: str, timeout_s: float) -> Registration:
-    """What a name stands for. A registry that has just started is given time to hear of it."""
+    """The server of a name. If the registry has just started, wait until the name may have been bound again."""
     loop = asyncio.get_running_loop()
     ends_at = loop.time() + timeout_s
     while True:
@@ -237,7 +238,7 @@ async def _not_found(registry: NamingRegistry, name: str, settling_s: float) -> 
     near = [folded[known] for known in difflib.get_close_matches(name.casefold(), folded, _NEAR)]
     hint = f"; is it {', '.join(map(repr, near))}?" if near else ""
     if not there:
-        hint = "; no name is"
+        hint = "; there are no names"
     if settling_s:
         hint += f" (the registry has just started, and may not know all names for {settling_s:.0f} s more)"
     return RpcError(Code.NOT_FOUND, f"{name!r} is not bound{hint}", {"near": near}, executed=True)
@@ -256,7 +257,7 @@ def _read(bound: Bound) -> Registration:
         return from_network(bound.registration)
     except ValueError as error:
         raise RpcError(
-            Code.INTERNAL, f"the registry says of {bound.name!r} what cannot be read: {error}"
+            Code.INTERNAL, f"the registry has an invalid registration for {bound.name!r}: {error}"
         ) from None
 
 

@@ -1,14 +1,13 @@
-"""The client's side of rpcfw's own registry, `NamingRegistry`: one registry or several as one.
+"""`NamingRegistry`, the client of rpcfw's own registry. It uses several registries as if they were one.
 
-Servers register at all of them and clients see the union, so one of them may be away and nobody is lost. Whether they
-know of each other, as those in `replicated` do, makes no difference here. Needs no library.
+Servers register at all of them and clients merge what they say, so one may fail without effect. Whether the registries
+replicate among themselves, as those in `replicated` do, makes no difference here. Needs no library.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
 import math
 import random
@@ -16,61 +15,54 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
-from rpcfw.chance import new_rng
 from rpcfw.client import Client
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
-from rpcfw.naming.address import TIMEOUT_S, endpoints_of
-from rpcfw.naming.holdings import Bell, Held, Holdings
+from rpcfw.naming.address import endpoints_of
+from rpcfw.naming.desired_state import DesiredEntry, DesiredState
 from rpcfw.naming.interface import NameService, Refusal
-from rpcfw.naming.site import Site
-from rpcfw.naming.view import View
+from rpcfw.naming.replica import RegistryReplica
+from rpcfw.naming.view import Entries
+from rpcfw.naming.watched_services import WatchedServices
+from rpcfw.notifier import Notifier
 from rpcfw.registry import Registration
-from rpcfw.registry.remote import Problems, bytes_of
-from rpcfw.registry.snapshots import Board
+from rpcfw.registry.lease_keeper import LEAVING_S
+from rpcfw.registry.remote import TIMEOUT_S, Problems, bytes_of
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.rng import new_rng
 from rpcfw.transport import Transport
 
 log = logging.getLogger("rpcfw.registry")
 T = TypeVar("T")
 
-LEAVING_S = 1.0
-"""The longest that leaving waits for a registry. What is not taken back then is so later, or expires."""
 SLOWER_S = 0.3
-"""So long is waited for the other registries when one has answered."""
+"""How long to wait for the other registries after the first has answered."""
 _OPTIONS = ConnectionOptions(
     attempt_s=1.0,
     keepalive_s=3.0,
     keepalive_timeout_s=2.0,
     idle_s=None,
     max_backoff_s=0.5,
-    spin_turns=0,
+    busy_poll_turns=0,
 )
 
 
-@dataclasses.dataclass(slots=True)
-class _Watched:
-    """A service that somebody watches."""
-
-    view: View = dataclasses.field(default_factory=View)
-    timer: asyncio.TimerHandle | None = None
-
-
 class NamingRegistry:
-    """Keeps who offers what at one or more ``rpcfw registry``. One object serves one event loop.
+    """Registers and finds services at one or more ``rpcfw registry``. One object serves one event loop.
 
     Attributes:
-        problem: why no registry can be reached at present, or what one refuses; empty when all is well. One of several
-            that is away is no problem; the log tells of it.
+        problem: why no registry can be reached, or what one refuses, as a sentence; empty while everything works. One
+            unreachable registry among several is logged, and is no problem.
 
     Args:
         registries: their endpoints.
-        timeout_s: how long `register` and questions wait for an answer, in seconds.
-        transports: by scheme; the standard ones unless given.
-        rng: where jitter and the name of the lease come from.
+        timeout_s: how long `register` and queries wait for an answer, in seconds.
+        transports: by scheme; the standard ones by default.
+        rng: for jitter and the name of the lease.
 
     Raises:
-        ValueError: at an endpoint that cannot be used.
+        ValueError: an endpoint cannot be used.
     """
 
     def __init__(
@@ -88,25 +80,25 @@ class NamingRegistry:
         self.problem = ""
         self._timeout_s = timeout_s
         rng = rng or new_rng()
-        self._holdings = Holdings(f"{rng.getrandbits(128):032x}")
-        self._bell = Bell()
-        self._board = Board(first=self._first, last=self._last)
-        self._watched: dict[str, _Watched] = {}
+        self._desired = DesiredState(f"{rng.getrandbits(128):032x}")
+        self._notifier = Notifier()
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._services = WatchedServices(self._hub)
         self._problems = Problems(lambda first: None)
-        self._sites = [
-            Site(
+        self._replicas = [
+            RegistryReplica(
                 address,
                 Client(
                     [endpoint], timeout_s=timeout_s, middleware=[], options=_OPTIONS, transports=transports
                 ),
-                self._holdings,
+                self._desired,
                 self,
                 rng,
             )
             for address, endpoint in endpoints.items()
         ]
-        for site in self._sites:
-            site.client.is_callers = False
+        for replica in self._replicas:
+            replica.client.is_callers = False
 
     @classmethod
     def from_url(cls, url: str) -> NamingRegistry:
@@ -123,17 +115,17 @@ class NamingRegistry:
         return cls(endpoints, timeout_s=timeout_s)
 
     def __repr__(self) -> str:
-        return f"<NamingRegistry at {', '.join(site.name for site in self._sites)}>"
+        return f"<NamingRegistry at {', '.join(replica.address for replica in self._replicas)}>"
 
-    # ------------------------------------------------------------------------------------------- the protocol
+    # ------------------------------------------------------------------------------------------- as a Registry
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """See `Registry.register`. Entering returns when those registries that answer know it, one at least."""
-        return self._holding(Held(registration))
+        """See `Registry.register`. Entering waits for each registry that answers, and needs one."""
+        return self._keep(DesiredEntry(registration))
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. Watchers of one service share what is read."""
-        return self._board.watch(service)
+        """See `Registry.watch`. Watchers of one service share one stream from each registry."""
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
         """See `Registry.services`. Raises RpcError UNAVAILABLE when no registry answers."""
@@ -141,44 +133,42 @@ class NamingRegistry:
         return frozenset(service for answer in answers for service in answer)
 
     async def close(self) -> None:
-        """See `Registry.close`. What is registered is taken back, unless no registry is there."""
-        held = bool(self._holdings)
-        self._board.close()
-        self._holdings.clear()
-        if held:
-            self._stir()
-            await self._until_told()
-        for watched in self._watched.values():
-            _stop(watched)
-        self._watched.clear()
-        await asyncio.gather(*(site.close() for site in self._sites))
-        self._bell.ring()
+        """See `Registry.close`. Removes what is registered from the registries that can be reached."""
+        was_registered = bool(self._desired)
+        self._hub.close()
+        self._desired.clear()
+        if was_registered:
+            self._desired_changed()
+            await self._until_confirmed()
+        self._services.clear()
+        await asyncio.gather(*(replica.close() for replica in self._replicas))
+        self._notifier.notify()
 
     # ------------------------------------------------------------------------------------------------ names
 
     @contextlib.asynccontextmanager
     async def bind(
         self, name: str, registration: Registration, *, replace: bool = False
-    ) -> AsyncIterator[Held]:
-        """Let a name stand for a server while the block runs, as `register` does it for a service.
+    ) -> AsyncIterator[DesiredEntry]:
+        """Bind a name to a server while the block runs.
 
-        What is given has an attribute `lost`, which says how the name was taken from it.
-        Raises RpcError ALREADY_EXISTS unless it may replace.
+        The value of the block has an attribute `lost`: how another process took the name, empty while it is bound.
+        Raises RpcError ALREADY_EXISTS when the name is bound and `replace` is false.
         """
-        held = Held(registration, name, replace)
-        async with self._holding(held):
-            yield held
+        entry = DesiredEntry(registration, name, replace)
+        async with self._keep(entry):
+            yield entry
 
     async def ask(self, question: Callable[[NameService], Awaitable[T]]) -> list[T]:
-        """Put a question to all registries; the answers of those that give one soon, one at least.
+        """Ask all registries. Gives the answers that come within `SLOWER_S` of the first, one at least.
 
         Raises:
             RpcError: UNAVAILABLE when none answers.
         """
         self._check_open()
-        sites = [site for site in self._sites if not site.problem] or self._sites
-        asking: dict[asyncio.Future[T], Site] = {
-            asyncio.ensure_future(question(site.stub)): site for site in sites
+        replicas = [replica for replica in self._replicas if not replica.problem] or self._replicas
+        asking: dict[asyncio.Future[T], RegistryReplica] = {
+            asyncio.ensure_future(question(replica.stub)): replica for replica in replicas
         }
         try:
             answers: list[T] = []
@@ -194,7 +184,7 @@ class NamingRegistry:
                     if error is None:
                         answers.append(answer.result())
                     elif isinstance(error, RpcError):
-                        errors.append(asking[answer].trouble(error))
+                        errors.append(asking[answer].describe(error))
                     else:
                         raise error
         finally:
@@ -205,163 +195,152 @@ class NamingRegistry:
             raise RpcError(Code.UNAVAILABLE, "; ".join(errors), executed=False)
         return answers
 
-    # ------------------------------------------------------------------------------------------- what is held
+    # ------------------------------------------------------------------------------------- the desired state
 
     @contextlib.asynccontextmanager
-    async def _holding(self, held: Held) -> AsyncIterator[None]:
+    async def _keep(self, entry: DesiredEntry) -> AsyncIterator[None]:
+        """Have the registries keep a registration or a name while the block runs."""
         self._check_open()
         try:
-            bytes_of(held.registration)
+            bytes_of(entry.registration)
         except ValueError as error:
             raise RpcError(Code.INVALID_ARGUMENT, str(error), executed=False) from None
-        self._start()
-        self._holdings.enter(held)
-        self._stir()
+        for replica in self._replicas:
+            replica.start()
+        self._desired.enter(entry)
+        self._desired_changed()
         try:
-            await self._until_known(held)
+            await self._until_kept(entry)
         except BaseException:
-            if self._holdings.drop(held):
-                self._stir()
+            if self._desired.drop(entry):
+                self._desired_changed()
             raise
         try:
             yield
         finally:
-            if self._holdings.drop(held):
-                self._stir()
-                await self._until_told()
+            if self._desired.drop(entry):
+                self._desired_changed()
+                await self._until_confirmed()
 
-    async def _until_known(self, held: Held) -> None:
-        """Wait until a registry keeps it, and a moment for the others. Raises RpcError when none does."""
+    async def _until_kept(self, entry: DesiredEntry) -> None:
+        """Wait until one registry keeps it, and `SLOWER_S` longer for the others. Raises RpcError when none does."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._timeout_s
-        patience_ends_at = math.inf
+        others_until = math.inf
         while True:
-            told = [site for site in self._sites if site.told >= held.number]
-            refusals = [site.refused[held.what] for site in told if held.what in site.refused]
-            if held.lost or any(refusal.code == Code.ALREADY_EXISTS for refusal in refusals):
-                message = held.lost or next(
-                    refusal.message for refusal in refusals if refusal.code == Code.ALREADY_EXISTS
-                )
-                raise RpcError(Code.ALREADY_EXISTS, message, executed=False)
-            is_known = len(told) > len(refusals)
-            is_open = any(site not in told and not site.problem for site in self._sites)
+            answered = [replica for replica in self._replicas if replica.confirmed >= entry.number]
+            refusals = [replica.refused[entry.what] for replica in answered if entry.what in replica.refused]
+            taken = [refusal.message for refusal in refusals if refusal.code == Code.ALREADY_EXISTS]
+            if entry.lost or taken:
+                raise RpcError(Code.ALREADY_EXISTS, entry.lost or taken[0], executed=False)
+            is_kept = len(answered) > len(refusals)
+            may_answer = any(replica not in answered and not replica.problem for replica in self._replicas)
             now = loop.time()
-            if is_known and patience_ends_at == math.inf:
-                patience_ends_at = now + SLOWER_S
-            if is_known and (not is_open or now >= min(patience_ends_at, ends_at)):
+            if is_kept and others_until == math.inf:
+                others_until = now + SLOWER_S
+            if is_kept and (not may_answer or now >= min(others_until, ends_at)):
                 return
-            if now >= ends_at or (refusals and not is_known and not is_open) or self._board.closed:
-                raise RpcError(Code.UNAVAILABLE, self._refusal(held, refusals), executed=False)
-            await self._bell.wait(min(ends_at, patience_ends_at))
+            if now >= ends_at or (refusals and not is_kept and not may_answer) or self._hub.closed:
+                raise RpcError(Code.UNAVAILABLE, self._why_not_kept(entry, refusals), executed=False)
+            await self._notifier.changes_before(min(ends_at, others_until))
 
-    def _refusal(self, held: Held, refusals: Sequence[Refusal]) -> str:
-        if self._board.closed:
-            return f"{held.what[1]} was not registered: the registry was closed meanwhile"
+    def _why_not_kept(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
+        if self._hub.closed:
+            return f"{entry.what[1]} was not registered: the registry was closed meanwhile"
         if refusals:
-            return f"{held.what[1]} is not registered: {refusals[0].message}"
+            return f"{entry.what[1]} is not registered: {refusals[0].message}"
         reasons = [
-            site.problem or site.fault or f"the registry {site.url} does not answer" for site in self._sites
+            replica.problem or replica.fault or f"the registry {replica.url} does not answer"
+            for replica in self._replicas
         ]
-        return f"{held.what[1]} could not be registered within {self._timeout_s:g} s: {'; '.join(reasons)}"
+        return f"{entry.what[1]} could not be registered within {self._timeout_s:g} s: {'; '.join(reasons)}"
 
-    async def _until_told(self) -> None:
-        """Wait until the registries that are there have heard what is to be kept now, but not for long."""
+    async def _until_confirmed(self) -> None:
+        """Wait until all working registries have the current desired state, for at most `LEAVING_S`."""
         ends_at = asyncio.get_running_loop().time() + LEAVING_S
-        number = self._holdings.number
-        while any(site.is_up and not site.fault and site.told < number for site in self._sites):
-            if not await self._bell.wait(ends_at):
+        number = self._desired.number
+        while any(
+            replica.is_up and not replica.fault and replica.confirmed < number for replica in self._replicas
+        ):
+            if not await self._notifier.changes_before(ends_at):
                 return
 
     def _check_open(self) -> None:
-        if self._board.closed:
+        if self._hub.closed:
             raise RpcError(
                 Code.FAILED_PRECONDITION, "the registry is closed: use it before close, or open another"
             )
 
-    def _start(self) -> None:
-        for site in self._sites:
-            site.start()
+    def _desired_changed(self) -> None:
+        for replica in self._replicas:
+            replica.desired_changed()
+        self._notifier.notify()
 
-    def _stir(self) -> None:
-        for site in self._sites:
-            site.stir()
-        self._bell.ring()
+    # ------------------------------------------------------------------------------------- watched services
 
-    # ------------------------------------------------------------------------------------- what is watched
+    def _first_watcher(self, service: str) -> None:
+        self._services.add(service)
+        for replica in self._replicas:
+            replica.start()
+            replica.watch(service)
 
-    def _first(self, service: str) -> None:
-        self._watched[service] = _Watched()
-        self._start()
-        for site in self._sites:
-            site.follow(service)
+    def _last_watcher(self, service: str) -> None:
+        self._services.remove(service)
+        for replica in self._replicas:
+            replica.unwatch(service)
+        self._hub.forget(service)
 
-    def _last(self, service: str) -> None:
-        watched = self._watched.pop(service, None)
-        if watched is not None:
-            _stop(watched)
-        for site in self._sites:
-            site.unfollow(service)
-        self._board.forget(service)
+    # ------------------------------------------------------------------------------------- as a ReplicaObserver
 
-    def _show(self, service: str) -> None:
-        """Publish what is known of a service, and look again when time alone changes it."""
-        watched = self._watched.get(service)
-        if watched is None:
-            return
-        loop = asyncio.get_running_loop()
-        now = loop.time()
-        found = watched.view.merged(now)
-        if found is not None:
-            self._board.publish(service, found)
-        _stop(watched)
-        look_at = watched.view.next_look(now)
-        if look_at < math.inf:
-            watched.timer = loop.call_at(look_at, self._show, service)
-
-    # ------------------------------------------------------------------------------------- what sites tell
-
-    def said(
+    def snapshot_received(
         self,
-        site: Site,
+        replica: RegistryReplica,
         service: str,
-        entries: dict[str, tuple[Registration, float]] | None,
+        entries: Entries | None,
         settled_at: float,
-        is_alone: bool = False,
+        is_alone: bool,
     ) -> None:
-        """See `Owner.said`."""
-        watched = self._watched.get(service)
-        if watched is not None:
-            alone_until = asyncio.get_running_loop().time() + site.lease_s if is_alone else None
-            watched.view.heard(site.name, entries, settled_at, alone_until)
-            self._show(service)
+        """See `ReplicaObserver`."""
+        alone_until = asyncio.get_running_loop().time() + replica.lease_s if is_alone else None
+        self._services.update(replica.address, service, entries, settled_at, alone_until)
 
-    def restarted(self, site: Site) -> None:
-        """See `Owner.restarted`."""
-        for watched in self._watched.values():
-            watched.view.restarted(site.name)
+    def registry_restarted(self, replica: RegistryReplica) -> None:
+        """See `ReplicaObserver`."""
+        self._services.restarted(replica.address)
 
-    def changed(self, site: Site) -> None:
-        """See `Owner.changed`."""
-        self._problems.report(site.name, site.problem or site.fault)
-        if all(site.is_away for site in self._sites):
-            self.problem = "; ".join(site.problem or site.fault for site in self._sites)
+    def status_changed(self, replica: RegistryReplica) -> None:
+        """See `ReplicaObserver`."""
+        self._problems.report(replica.address, replica.problem or replica.fault)
+        if all(replica.is_unavailable for replica in self._replicas):
+            self.problem = "; ".join(replica.problem or replica.fault for replica in self._replicas)
         else:
-            self.problem = next((site.fault for site in self._sites if site.fault and not site.is_away), "")
-        if site.problem:
-            believed_until = asyncio.get_running_loop().time() + site.lease_s
-            for service, watched in self._watched.items():
-                watched.view.went(site.name, believed_until)
-                self._show(service)
-        self._bell.ring()
+            faults = [replica.fault for replica in self._replicas if not replica.is_unavailable]
+            self.problem = next(filter(None, faults), "")
+        if replica.problem:
+            trusted_until = asyncio.get_running_loop().time() + replica.lease_s
+            self._services.disconnected(replica.address, trusted_until)
+        self._notifier.notify()
 
-    def lost(self, refusal: Refusal) -> None:
-        """See `Owner.lost`."""
+    def name_lost(self, refusal: Refusal) -> None:
+        """See `ReplicaObserver`."""
         log.warning("%s", refusal.message)
-        self._holdings.lose((True, refusal.what), refusal.message)
-        self._stir()
+        self._desired.lose((True, refusal.what), refusal.message)
+        self._desired_changed()
 
+    # ------------------------------------------------------------------------------------- older names
 
-def _stop(watched: _Watched) -> None:
-    if watched.timer is not None:
-        watched.timer.cancel()
-        watched.timer = None
+    # The first release had these callbacks under other names. Only its own code called them.
+
+    lost = name_lost
+
+    def changed(self, site: RegistryReplica) -> None:
+        """Older name of `status_changed`."""
+        self.status_changed(site)
+
+    def restarted(self, site: RegistryReplica) -> None:
+        """Older name of `registry_restarted`."""
+        self.registry_restarted(site)
+
+    def said(self, site: RegistryReplica, service: str, entries: Entries | None, settled_at: float) -> None:
+        """Older name of `snapshot_received`."""
+        self.snapshot_received(site, service, entries, settled_at, is_alone=False)

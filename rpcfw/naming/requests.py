@@ -1,6 +1,6 @@
-"""What registries make of a request: who asks, whether it can be kept, and names as they are told.
+"""What all registries do with a request: find out the client, and validate what it wants to register.
 
-Nothing here keeps anything.
+Nothing here has state.
 """
 
 from __future__ import annotations
@@ -10,23 +10,24 @@ from collections.abc import Sequence
 
 from rpcfw.call import serving
 from rpcfw.errors import Code, RpcError
+from rpcfw.naming.entries import NameEntry
 from rpcfw.naming.interface import Bound, Claim
-from rpcfw.naming.table import MAX_LEASE_CHARACTERS, MAX_NAME, Binding, check_words
+from rpcfw.naming.limits import MAX_LEASE_CHARACTERS, MAX_NAME, check_words
 from rpcfw.registry.registration import Registration, from_network
 
 MAX_AT_ONCE = 1000
-"""The most registrations, and the most names, of one lease."""
+"""The largest number of registrations, and of names, under one lease."""
 _PORT = re.compile(r":\d+(?= \(|$)")
 
 
 def client_of_call() -> str:
-    """Who asks: the address of its host, with the subject of its certificate where it has shown one."""
+    """The client of the current call: its host's address, and the subject of its certificate if it has one."""
     call = serving()
     return _PORT.sub("", call.peer, count=1) if call is not None else ""
 
 
 def check_lease(lease_s: float) -> None:
-    """Refuse a lease that no registry can grant. Raises ValueError."""
+    """Check the length of a lease. Raises ValueError."""
     if not 0.1 <= lease_s <= 86_400:
         raise ValueError(f"lease_s={lease_s!r} must be from 0.1 to 86400 seconds")
 
@@ -34,7 +35,7 @@ def check_lease(lease_s: float) -> None:
 def checked(
     lease: str, registrations: Sequence[str], names: Sequence[Claim]
 ) -> list[tuple[str, Registration]]:
-    """The registrations of a request, each as text and read. Raises RpcError for what no registry keeps."""
+    """Parse the registrations of a request; each is returned with its text. Raises RpcError if anything is invalid."""
     check_words("lease", [lease], MAX_LEASE_CHARACTERS)
     check_words("name", [claim.name for claim in names], MAX_NAME)
     for what, given in (("registrations", registrations), ("names", names)):
@@ -58,6 +59,6 @@ def _read(text: str) -> Registration:
     return registration
 
 
-def bound(name: str, binding: Binding, now: float) -> Bound:
-    """A name as askers are told it."""
+def bound(name: str, binding: NameEntry, now: float) -> Bound:
+    """A bound name as clients get it."""
     return Bound(name, binding.registration, now - binding.bound_at)

@@ -1,8 +1,8 @@
-"""The registry itself: a `Table` served as `NameService`, with the loop's time, watches, and an end.
+"""`NameServer`, a registry of a single process: it serves a `LeaseTable` as `NameService`.
 
-It keeps nothing on disk: whoever is alive registers again with the next run, at once. Until the first lease after its
-start has passed it says that it may not know all, and clients then drop nothing that they knew. After Eureka's
-self-preservation, where a registry that has just started is not believed to know that nobody is there.
+It stores nothing on disk: after a restart, all running servers register again at once. Until one lease has passed after
+its start, it tells clients that its data may be incomplete, and they keep the servers they know. After the
+self-preservation mode of Eureka.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-from rpcfw.chance import new_rng
 from rpcfw.endpoint import Endpoint
 from rpcfw.naming.interface import (
     DEFAULT_PORT,
@@ -24,43 +23,49 @@ from rpcfw.naming.interface import (
     Snapshot,
     Terms,
 )
+from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.requests import bound, check_lease, checked, client_of_call
-from rpcfw.naming.streams import Standing, Streams
-from rpcfw.naming.table import Bounds, Table
+from rpcfw.naming.streams import RegistryStatus, Streams
+from rpcfw.naming.table import LeaseTable
+from rpcfw.rng import new_rng
 from rpcfw.server import Limits, Server
 from rpcfw.server import serve as serve_service
 from rpcfw.transport import Transport
 
 _PAUSE_S = 0.2
-"""A timer that is later than this was held up."""
+"""When a timer is late by more than this, the process was paused or blocked."""
 
 
 class NameServer(NameService):
-    """A registry. One object serves one event loop.
+    """The service of a registry. One object serves one event loop.
 
     Args:
-        lease_s: how long a registration outlives its server, in seconds, from 0.1 to a day.
-        bounds: what it takes upon itself.
-        settling_s: how long after its start it may not know all; the length of a lease unless given.
+        lease_s: how long a registration remains after its server has died, in seconds, from 0.1 to a day.
+        bounds: its limits.
+        settling_s: how long after its start its data may be incomplete; the length of a lease by default.
 
     Attributes:
-        run: names this run.
+        run: identifies this run; a restarted registry has another one.
     """
 
     def __init__(
-        self, *, lease_s: float = LEASE_S, bounds: Bounds | None = None, settling_s: float | None = None
+        self,
+        *,
+        lease_s: float = LEASE_S,
+        bounds: RegistryLimits | None = None,
+        settling_s: float | None = None,
     ) -> None:
         check_lease(lease_s)
         self.run = f"{new_rng().getrandbits(64):016x}"
         self._lease_s = lease_s
-        self._bounds = bounds or Bounds()
-        self._streams = Streams(self.run, self._bounds, self._standing)
-        self._table = Table(lease_s, self._bounds, self._streams.wake)
+        self._bounds = bounds or RegistryLimits()
+        self._streams = Streams(self.run, self._bounds, self._status)
+        self._table = LeaseTable(lease_s, self._bounds, self._streams.wake)
         self._settling_s = lease_s if settling_s is None else settling_s
         self._settled_at: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_lenient = False
-        with contextlib.suppress(RuntimeError):  # made where no loop runs: time begins with the first call
+        with contextlib.suppress(RuntimeError):  # without a running loop, the first call starts it
             self._begin()
 
     # ------------------------------------------------------------------------------------------------ leases
@@ -80,7 +85,7 @@ class NameServer(NameService):
         return Granted(self._lease_s, refused) if refused is not None else None
 
     async def withdraw(self, lease: str, number: int) -> None:
-        """See `NameService.withdraw`. The lease stays until its end, so that no late request revives it."""
+        """See `NameService.withdraw`. The empty lease remains until it expires, so no delayed request revives it."""
         await self.register(lease, number, [], [])
 
     # ------------------------------------------------------------------------------------------------ streams
@@ -117,22 +122,22 @@ class NameServer(NameService):
     # ------------------------------------------------------------------------------------------------ its life
 
     async def end(self) -> None:
-        """End all streams, so that a drain need not wait for them. Clients keep what they know."""
+        """End all streams, so that a drain does not wait for them. Clients keep what they know."""
         self._streams.end()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _begin(self) -> float:
-        """The time; the first time it is asked for, the registry has started. Raises RuntimeError without a loop."""
+        """The loop's time. The first call starts the registry. Raises RuntimeError without a running loop."""
         now = asyncio.get_running_loop().time()
         if self._settled_at is None:
             self._settled_at = now + self._settling_s
         return now
 
-    def _standing(self) -> Standing:
+    def _status(self) -> RegistryStatus:
         now = self._begin()
-        return Standing(now, self._left_s(now))
+        return RegistryStatus(now, self._left_s(now))
 
     def _left_s(self, now: float) -> float:
         assert self._settled_at is not None
@@ -146,7 +151,7 @@ class NameServer(NameService):
     def _on_time(self, due: float) -> None:
         self._timer = None
         now = asyncio.get_running_loop().time()
-        # after a pause of this process, the renewals of that time are not read yet: each has one more lease to come
+        # After a pause, renewals that arrived meanwhile are still unread, so all leases are extended once.
         self._is_lenient = now - due > _PAUSE_S and not self._is_lenient
         if self._is_lenient:
             self._table.prolong(now)
@@ -158,28 +163,28 @@ def serve(
     listen: str | Endpoint | Sequence[str | Endpoint] = f"tcp://127.0.0.1:{DEFAULT_PORT}",
     *,
     lease_s: float = LEASE_S,
-    bounds: Bounds | None = None,
+    bounds: RegistryLimits | None = None,
     limits: Limits | None = None,
     grace_s: float = 10.0,
     transports: Mapping[str, Transport] | None = None,
 ) -> Server:
-    """A server of a registry, serving while it is entered: what ``rpcfw registry`` runs.
+    """A server that runs a registry while its block runs, like ``rpcfw registry``.
 
         async with rpcfw.naming.serve("tcp://10.0.0.5:7400") as server:
             await server.wait_closed()
 
     Args:
         listen: one endpoint or several.
-        lease_s: how long a registration outlives its server, in seconds.
-        bounds: what it takes upon itself.
-        limits: of the server; unless given, such that `bounds` are what refuses.
+        lease_s: how long a registration remains after its server has died, in seconds.
+        bounds: its limits.
+        limits: limits of the server; by default, wide enough that `bounds` apply first.
         grace_s: how long a drain waits for calls in progress; watches end at once.
-        transports: by scheme; the standard ones unless given.
+        transports: by scheme; the standard ones by default.
 
     Raises:
-        ValueError: at an endpoint or a lease that cannot be used.
+        ValueError: an endpoint or the lease cannot be used.
     """
-    service, bounds = NameServer(lease_s=lease_s, bounds=bounds), bounds or Bounds()
+    service, bounds = NameServer(lease_s=lease_s, bounds=bounds), bounds or RegistryLimits()
     server = serve_service(
         service,
         listen=listen,

@@ -1,6 +1,6 @@
-"""The streams of a registry: sessions, and watches that show the latest state of a service in a `Table`.
+"""The open sessions and watches of a registry. A watch sends the latest state of a service in a `LeaseTable`.
 
-Nothing here changes a table, and nothing here knows whether one registry keeps it or several do.
+Nothing here changes a table, or depends on whether the registry is replicated.
 """
 
 from __future__ import annotations
@@ -13,16 +13,21 @@ from collections.abc import AsyncIterator, Callable, Iterator
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Snapshot, Terms
+from rpcfw.naming.limits import MAX_NAME, RegistryLimits, check_words
 from rpcfw.naming.requests import client_of_call
-from rpcfw.naming.table import MAX_NAME, Bounds, Table, check_words
+from rpcfw.naming.table import LeaseTable
+from rpcfw.notifier import KeyedNotifier
 
 _GAP_S = 0.05
-"""The shortest time between two snapshots of one watch: a hundred servers that start at once come in a few."""
+"""The shortest time between two snapshots of one watch: when a hundred servers start at once, a few are enough."""
+
+_END = ""
+"""Sessions wait for a change of this key. No service has an empty name, so only `Streams.end` wakes them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Standing:
-    """What a registry says of itself with each snapshot: see `Snapshot`."""
+class RegistryStatus:
+    """The state of the registry that each snapshot contains; see `Snapshot`."""
 
     now: float
     settling_s: float
@@ -30,71 +35,71 @@ class Standing:
 
 
 class Streams:
-    """All sessions and watches that are open at a registry.
+    """All open sessions and watches of a registry.
 
     Args:
-        run: names this run of the registry.
-        bounds: how many streams may be open.
-        standing: what the registry says of itself at the moment.
+        run: identifies this run of the registry.
+        bounds: limit the number of open streams.
+        status: gives the current state of the registry.
 
     Attributes:
-        ended: no stream goes on, and none begins.
+        ended: all streams have ended, and no more may be opened.
     """
 
-    def __init__(self, run: str, bounds: Bounds, standing: Callable[[], Standing]) -> None:
+    def __init__(self, run: str, bounds: RegistryLimits, status: Callable[[], RegistryStatus]) -> None:
         self.ended = False
         self._run = run
         self._bounds = bounds
-        self._standing = standing
-        self._greeting = 0
+        self._status = status
+        self._refreshed = 0
         self._open: Counter[str] = Counter()
-        self._waiting: dict[str, set[asyncio.Future[None]]] = {}
+        self._notifier = KeyedNotifier()
 
     async def session(self, lease_s: float) -> AsyncIterator[Terms]:
         """See `NameService.session`."""
         with self._opened():
             yield Terms(self._run, lease_s)
             while not self.ended:
-                await self._news("")
+                await self._notifier.next_change(_END)
 
-    async def watch(self, table: Table, service: str, run: str, revision: int) -> AsyncIterator[Snapshot]:
-        """See `NameService.watch`. What changes while a watcher is slow, or within 50 ms, comes as one."""
+    async def watch(
+        self, table: LeaseTable, service: str, run: str, revision: int
+    ) -> AsyncIterator[Snapshot]:
+        """See `NameService.watch`. Changes within 50 ms, or while a watcher is slow, are sent as one snapshot."""
         check_words("service", [service], MAX_NAME)
-        known, greeting = revision if run == self._run else -1, -1
+        known, refreshed = revision if run == self._run else -1, -1
         with self._opened():
             while not self.ended:
-                standing, current = self._standing(), table.revision(service)
-                if (current, self._greeting) == (known, greeting):
-                    await self._news(service)
+                status, current = self._status(), table.revision(service)
+                if (current, self._refreshed) == (known, refreshed):
+                    await self._notifier.next_change(service)
                     continue
                 listed = None if current == known else table.listed(service)
-                known, greeting = current, self._greeting
-                yield Snapshot(current, standing.now, standing.settling_s, listed, standing.is_alone)
+                known, refreshed = current, self._refreshed
+                yield Snapshot(current, status.now, status.settling_s, listed, status.is_alone)
                 await asyncio.sleep(_GAP_S)
 
     def wake(self, service: str) -> None:
         """A service has changed."""
-        for waiter in self._waiting.get(service, ()):
-            if not waiter.done():
-                waiter.set_result(None)
+        self._notifier.notify(service)
 
-    def greet(self) -> None:
-        """Tell all watchers anew what the registry says of itself."""
-        self._greeting += 1
-        for service in [*self._waiting]:
-            self.wake(service)
+    def refresh(self) -> None:
+        """Send every watcher a snapshot, because the state of the registry has changed."""
+        self._refreshed += 1
+        self._notifier.notify_all()
 
     def end(self) -> None:
-        """End all streams, so that a drain need not wait for them."""
+        """End all streams, so that a drain does not wait for them."""
         self.ended = True
-        for service in [*self._waiting]:
-            self.wake(service)
+        self._notifier.notify_all()
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[None]:
-        """One more stream of this client. Raises RpcError RESOURCE_EXHAUSTED, or UNAVAILABLE at the end."""
+        """Count one more stream of the calling client. Raises RpcError RESOURCE_EXHAUSTED, UNAVAILABLE after `end`."""
         if self.ended:
-            raise RpcError(Code.UNAVAILABLE, "this registry is going; use another one", executed=False)
+            raise RpcError(
+                Code.UNAVAILABLE, "this registry is shutting down; use another one", executed=False
+            )
         client, bounds = client_of_call(), self._bounds
         share = bounds.share(bounds.max_streams)
         if self._open.total() >= bounds.max_streams or self._open[client] >= share:
@@ -111,15 +116,3 @@ class Streams:
             self._open[client] -= 1
             if not self._open[client]:
                 del self._open[client]
-
-    async def _news(self, service: str) -> None:
-        """Wait for a change of a service, or for the end; of no service when its name is empty."""
-        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiters = self._waiting.setdefault(service, set())
-        waiters.add(waiter)
-        try:
-            await waiter
-        finally:
-            waiters.discard(waiter)
-            if not waiters and self._waiting.get(service) is waiters:
-                del self._waiting[service]

@@ -1,7 +1,8 @@
-"""One service as several registries tell it, made into one list.
+"""Merges what several registries say about one service into one set of registrations.
 
-The union counts, since a server registers at all of them. A registry that cannot be reached is believed as long as no
-other knows better, and so is what one knew before it was started anew. The time is passed in; there is no I/O.
+Servers register at every registry, so the result is the union. What an unreachable registry said last keeps counting
+until a reachable one has complete data, and so does what a registry knew before it restarted. Nothing here does I/O:
+the time is passed in.
 """
 
 from __future__ import annotations
@@ -13,82 +14,86 @@ from collections.abc import Mapping
 from rpcfw.registry import Registration
 
 Entries = Mapping[str, tuple[Registration, float]]
-"""By address: a registration, and since when it is so, in seconds of this loop's clock."""
+"""By address: a registration, and when it was made, in seconds of this loop's clock."""
 
 
 @dataclasses.dataclass(slots=True)
-class _Said:
+class _Source:
     """What one registry says."""
 
     entries: Entries = dataclasses.field(default_factory=dict)
     former: dict[str, tuple[Registration, float]] = dataclasses.field(default_factory=dict)
-    """What its last run said, and this one has not said yet."""
+    """Entries from before its restart that it has not repeated yet."""
     settled_at: float = math.inf
     is_up: bool = False
-    believed_until: float = math.inf
-    """While it cannot be reached, though another can."""
+    trusted_until: float = math.inf
+    """While it is down: until when its entries count although another registry is up."""
 
 
 class View:
-    """One service."""
+    """The merged registrations of one service."""
 
     def __init__(self) -> None:
-        self._said: dict[str, _Said] = {}
+        self._sources: dict[str, _Source] = {}
 
-    def heard(
+    def update(
         self, source: str, entries: Entries | None, settled_at: float, alone_until: float | None = None
     ) -> None:
-        """A registry tells all it knows.
+        """Take in a snapshot of one registry.
 
         Args:
-            source: which one.
-            entries: all of them, or None for what it has told before.
-            settled_at: until then it may not know all.
-            alone_until: it has lost the others that it agrees with, and is believed so long, like one that is away.
+            source: the address of the registry.
+            entries: all registrations it has, or None when they have not changed.
+            settled_at: before this time its data may be incomplete.
+            alone_until: set when it has lost contact with the other members of a replicated registry. It then counts
+                until this time, like a registry that is down.
         """
-        said = self._said.setdefault(source, _Said())
+        state = self._sources.setdefault(source, _Source())
         if alone_until is None:
-            said.is_up, said.believed_until = True, math.inf
-        elif said.is_up or said.believed_until == math.inf:
-            said.is_up, said.believed_until = False, alone_until
-        said.settled_at = settled_at
+            state.is_up, state.trusted_until = True, math.inf
+        elif state.is_up or state.trusted_until == math.inf:
+            state.is_up, state.trusted_until = False, alone_until
+        state.settled_at = settled_at
         if entries is not None:
-            said.entries = entries
+            state.entries = entries
             for address in entries:
-                said.former.pop(address, None)
+                state.former.pop(address, None)
 
-    def went(self, source: str, believed_until: float) -> None:
-        """A registry cannot be reached."""
-        said = self._said.setdefault(source, _Said())
-        if said.is_up:
-            said.is_up, said.believed_until = False, believed_until
+    def disconnected(self, source: str, trusted_until: float) -> None:
+        """A registry cannot be reached. Its entries count until `trusted_until`, or until another one is up."""
+        state = self._sources.setdefault(source, _Source())
+        if state.is_up:
+            state.is_up, state.trusted_until = False, trusted_until
 
     def restarted(self, source: str) -> None:
-        """Another run of a registry begins, and knows nothing yet."""
-        said = self._said.setdefault(source, _Said())
-        said.former.update(said.entries)
-        said.entries = {}
+        """A registry has restarted and knows nothing yet: keep what it said before."""
+        state = self._sources.setdefault(source, _Source())
+        state.former.update(state.entries)
+        state.entries = {}
 
     def merged(self, now: float) -> frozenset[Registration] | None:
-        """All that is registered; None when nobody can know. Of two words about one server the later one counts."""
-        for said in self._said.values():
-            if said.is_up and now >= said.settled_at:
-                said.former.clear()
-        is_certain = any(said.is_up and now >= said.settled_at for said in self._said.values())
+        """All registrations; None while no registry has complete data and none is known.
+
+        When two registries differ about one address, the newer registration counts.
+        """
+        for state in self._sources.values():
+            if state.is_up and now >= state.settled_at:
+                state.former.clear()
+        is_complete = any(state.is_up and now >= state.settled_at for state in self._sources.values())
         found: dict[str, tuple[Registration, float]] = {}
-        for said in self._said.values():
-            if not said.is_up and is_certain and now >= said.believed_until:
+        for state in self._sources.values():
+            if not state.is_up and is_complete and now >= state.trusted_until:
                 continue
-            for part in (said.former, said.entries):
+            for part in (state.former, state.entries):
                 for address, (registration, put_at) in part.items():
                     if address not in found or found[address][1] <= put_at:
                         found[address] = registration, put_at
-        if not found and not is_certain:
+        if not found and not is_complete:
             return None
         return frozenset(registration for registration, _ in found.values())
 
-    def next_look(self, now: float) -> float:
-        """When time alone changes something; `math.inf` when it does not."""
-        times = [said.settled_at for said in self._said.values() if said.is_up]
-        times += [said.believed_until for said in self._said.values() if not said.is_up]
+    def next_change(self, now: float) -> float:
+        """When `merged` may change without an update; `math.inf` when it will not."""
+        times = [state.settled_at for state in self._sources.values() if state.is_up]
+        times += [state.trusted_until for state in self._sources.values() if not state.is_up]
         return min((time for time in times if time > now), default=math.inf)

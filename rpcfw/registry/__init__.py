@@ -1,4 +1,4 @@
-"""Where clients find servers: one small Protocol, one kind of registry per file, opened by URL or made as objects."""
+"""Where servers register and clients find them: the `Registry` protocol and one module for each kind of registry."""
 
 from rpcfw.registry.file import FileRegistry
 from rpcfw.registry.memory import MemoryRegistry, MemoryStore

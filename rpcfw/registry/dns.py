@@ -1,7 +1,7 @@
-"""Endpoints from DNS: the addresses of a name with a port, or the SRV records of a name.
+"""`DnsRegistry`: endpoints from DNS, by the addresses of a name with a port, or by the SRV records of a name.
 
-When an answer has run out it is asked for again; while none can be had, the last one holds. Only when to ask is
-decided here: what records mean is `dns_endpoints`', and how to ask is `dns_lookup`'s.
+A record is looked up again when its TTL has expired; if that fails, the last answer is used. This module decides when
+to ask. `dns_lookup` asks, and `dns_endpoints` makes endpoints of the records.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ from types import MappingProxyType
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rpcfw.chance import new_rng
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.dns_endpoints import DnsOptions, Finder, Ranked
-from rpcfw.registry.dns_lookup import Lookup, LookupFailed, Resolver
-from rpcfw.registry.refusal import Refused
+from rpcfw.registry.dns_lookup import DnsResolver, Lookup, LookupFailed
+from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.snapshots import Board
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.rng import new_rng
 
 log = logging.getLogger("rpcfw.registry")
 
 SERVICE = "{service}"
-"""In a name: the service's own, in lower case, with hyphens for what is neither letter nor digit."""
+"""Placeholder in a name for the service's name, in lower case, with hyphens for all but letters and digits."""
 _FIRST_RETRY_S, _MAX_RETRY_S = 1.0, 30.0
 _SPREAD = 0.1
 
 
 class DnsRegistry:
-    """Says what a name server says. It asks while somebody watches.
+    """Finds servers by DNS. It asks while a service is watched.
 
     Args:
-        name: whose addresses to use, or whose SRV records when there is no `port`; may contain `SERVICE`. Without it
-            all services are offered by the same servers.
-        port: of the servers; None for SRV records.
-        lookup: who is asked; None for this system's name servers, which knows nothing of its hosts file.
-        options: see there.
-        rng: where jitter comes from.
+        name: the name to look up: its addresses, or without a `port` its SRV records. It may contain `SERVICE`; without
+            it, all services have the same servers.
+        port: port of the servers; None for SRV records.
+        lookup: asks the name server; None for those of the system. The hosts file is not read.
+        options: how answers become endpoints.
+        rng: for jitter.
 
     Attributes:
-        problem: why there is no answer, or that the name does not exist; empty when all is well.
+        problem: why there is no answer, or that the name does not exist; empty while lookups succeed.
     """
 
     def __init__(
@@ -66,10 +66,10 @@ class DnsRegistry:
             raise ValueError(f"port {port} must be from 1 to 65535")
         self._name = name
         self._port = port
-        self._lookup = lookup or Resolver()
+        self._lookup = lookup or DnsResolver()
         self._options = options or DnsOptions()
         self._rng = rng
-        self._board = Board(first=self._begin, last=self._end)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._followed: dict[str, _Followed] = {}
         self.problem = ""
 
@@ -77,8 +77,8 @@ class DnsRegistry:
     def from_url(cls, url: str) -> DnsRegistry:
         """Read ``dns://10.0.0.2:53/shop.example:7000`` or ``dns:///_orders._tcp.shop.example``.
 
-        The query may set timeout_s, and what `DnsOptions` has; the rest are labels. Raises ValueError that names the
-        URL and the mend, and ImportError when dnspython is missing.
+        The query takes timeout_s and the fields of `DnsOptions`; anything else becomes a label. Raises ValueError that
+        names the URL and the fix, and ImportError when dnspython is missing.
         """
         try:
             return cls._read(url)
@@ -108,22 +108,22 @@ class DnsRegistry:
         nameserver = parts.hostname or ""
         if nameserver:
             _check_address(nameserver)
-        resolver = Resolver(nameserver, parts.port or 53, timeout_s=timeout_s)
+        resolver = DnsResolver(nameserver, parts.port or 53, timeout_s=timeout_s)
         return cls(name, int(port) if port else None, lookup=resolver, options=options)
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """Refuse: entering raises RpcError FAILED_PRECONDITION."""
-        return Refused(
+        return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered in DNS: add a record to {self._name} at its name "
             "server, or use a registry that servers can register at, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """Where DNS says a service is, as `Registry.watch` has it."""
-        return self._board.watch(service)
+        """See `Registry.watch`."""
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """Raise RpcError UNIMPLEMENTED: a name server does not say what there is."""
+        """Raise RpcError UNIMPLEMENTED: a name server does not list its names."""
         raise RpcError(
             Code.UNIMPLEMENTED,
             f"DNS does not list services; ask a server at {self._name} for its own",
@@ -131,8 +131,8 @@ class DnsRegistry:
         )
 
     async def close(self) -> None:
-        """End the watches, and ask no more. May be called again."""
-        self._board.close()
+        """End the watches and the lookups. May be called again."""
+        self._hub.close()
         tasks = [followed.task for followed in self._followed.values() if followed.task is not None]
         self._followed.clear()
         for task in tasks:
@@ -142,7 +142,7 @@ class DnsRegistry:
 
     # -------------------------------------------------------------------------------------------- asking
 
-    def _begin(self, service: str) -> None:
+    def _first_watcher(self, service: str) -> None:
         name = self._name_for(service)
         followed = self._followed.get(name)
         if followed is None:
@@ -152,15 +152,15 @@ class DnsRegistry:
         elif followed.endpoints is not None:
             self._publish(service, followed.endpoints)
 
-    def _end(self, service: str) -> None:
-        self._board.forget(service)
+    def _last_watcher(self, service: str) -> None:
+        self._hub.forget(service)
         name = self._name_for(service)
-        if any(self._name_for(watched) == name for watched in self._board.watched()):
+        if any(self._name_for(watched) == name for watched in self._hub.watched()):
             return
         followed = self._followed.pop(name, None)
         if followed is not None and followed.task is not None:
             followed.task.cancel()
-            self._say(followed, "")
+            self._set_problem(followed, "")
 
     async def _follow(self, followed: _Followed) -> None:
         rng = self._rng or new_rng()
@@ -169,22 +169,24 @@ class DnsRegistry:
             try:
                 found = await followed.finder.find()
             except LookupFailed as error:
-                self._say(followed, str(error), "; the last answer still holds" if followed.endpoints else "")
+                self._set_problem(
+                    followed, str(error), "; the last answer is still used" if followed.endpoints else ""
+                )
                 pause_s = min(min(_FIRST_RETRY_S, self._options.min_ttl_s) * 2.0**failures, _MAX_RETRY_S)
                 failures = min(failures + 1, 10)
             else:
                 failures = 0
-                self._say(followed, found.problem)
+                self._set_problem(followed, found.problem)
                 followed.endpoints = found.endpoints
-                for service in self._board.watched():
+                for service in self._hub.watched():
                     if self._name_for(service) == followed.finder.name:
                         self._publish(service, found.endpoints)
                 pause_s = max(self._options.min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
-            # Never early, and not all clients at once when a record runs out for all of them.
+            # Never early, and with jitter, so that clients do not all ask when a record expires.
             await asyncio.sleep(pause_s * (1.0 + _SPREAD * rng.random()))
 
     def _publish(self, service: str, endpoints: Sequence[Ranked]) -> None:
-        self._board.publish(
+        self._hub.publish(
             service,
             (
                 Registration(service, endpoint, version="", priority=priority)
@@ -192,7 +194,7 @@ class DnsRegistry:
             ),
         )
 
-    def _say(self, followed: _Followed, problem: str, consequence: str = "") -> None:
+    def _set_problem(self, followed: _Followed, problem: str, consequence: str = "") -> None:
         if problem and problem != followed.problem:
             log.warning("%s%s", problem, consequence)
         followed.problem = problem
@@ -207,7 +209,7 @@ class DnsRegistry:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Followed:
-    """A name that is asked for again and again."""
+    """A name that is looked up periodically."""
 
     finder: Finder
     task: asyncio.Task[Any] | None = None

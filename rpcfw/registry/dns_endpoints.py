@@ -1,7 +1,7 @@
-"""From the records of a name to endpoints: which records count, what their weights mean, for how long they hold.
+"""Makes endpoints of the DNS records of a name: which records count, their weights, and how long they are valid.
 
-Asks through a `Lookup` and keeps only what it needs when a part of an answer is missing; when to ask is not decided
-here. Priorities and weights are those of RFC 2782.
+`dns` decides when to ask. The only state kept here is the last addresses of each host, for when one of several lookups
+fails. Priorities and weights are those of RFC 2782.
 """
 
 from __future__ import annotations
@@ -13,31 +13,30 @@ import logging
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
-from rpcfw.endpoint import Endpoint
-from rpcfw.registry.dns_lookup import Lookup, LookupFailed, Target
+from rpcfw.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw.registry.dns_lookup import Lookup, LookupFailed, SrvRecord
 
 log = logging.getLogger("rpcfw.registry")
 
 MAX_TARGETS = 256
-"""The most SRV records of one name whose hosts are looked up."""
+"""The largest number of SRV records of one name that are used."""
 _AT_ONCE = 16
 _FAMILIES = {"auto": ("A", "AAAA"), "4": ("A",), "6": ("AAAA",), "any": ("A", "AAAA")}
-_SCHEMES = ("tcp", "tls", "udp")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DnsOptions:
-    """How answers become endpoints, and when they are asked for anew. Raises ValueError.
+    """How records become endpoints, and how often they are looked up. Raises ValueError.
 
     Attributes:
-        scheme: of the endpoints: tcp, tls or udp. With tls they are to prove the name that was looked up, for an SRV
-            record that of its domain, unless `labels` has a ``hostname``.
-        weight: of endpoints from addresses; SRV records bring their own.
-        labels: of all endpoints.
-        family: ``4``, ``6``, ``any`` for both, or ``auto``: IPv6 only where there is no IPv4, so that a server with
-            both is not taken for two.
-        min_ttl_s: the shortest time between two questions, in seconds, above 0, whatever the answers say.
-        max_ttl_s: the longest.
+        scheme: scheme of the endpoints: tcp, tls or udp. With tls, the server's certificate must have the name that was
+            looked up, or for an SRV record its domain, unless `labels` has a ``hostname``.
+        weight: weight of endpoints from address records; SRV records have their own.
+        labels: labels of all endpoints.
+        family: ``4``, ``6``, ``any`` for both, or ``auto``: IPv6 only if there is no IPv4 address, so that a server
+            with both does not count as two.
+        min_ttl_s: the shortest time between two lookups, in seconds, above 0, whatever the TTL.
+        max_ttl_s: the longest time between two lookups.
     """
 
     scheme: str = "tcp"
@@ -48,9 +47,9 @@ class DnsOptions:
     max_ttl_s: float = 300.0
 
     def __post_init__(self) -> None:
-        if self.scheme not in _SCHEMES:
+        if self.scheme not in NETWORK_SCHEMES:
             raise ValueError(
-                f"scheme={self.scheme!r} has no addresses in DNS: use one of {', '.join(_SCHEMES)}"
+                f"scheme={self.scheme!r} has no addresses in DNS: use one of {', '.join(NETWORK_SCHEMES)}"
             )
         if self.family not in _FAMILIES:
             raise ValueError(f"family={self.family!r} must be one of {', '.join(_FAMILIES)}")
@@ -62,17 +61,17 @@ class DnsOptions:
 
 
 Ranked = tuple[Endpoint, int]
-"""An endpoint and its priority: the lowest number that can be reached is used alone."""
+"""An endpoint and its priority. Only the reachable endpoints with the lowest number are used."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Found:
-    """What became of the records of a name.
+    """The endpoints that were found for a name.
 
     Attributes:
-        endpoints: each with its priority, in the order of their addresses; none when the name has none.
-        ttl_s: for how long they hold, in seconds; 0 when nobody said.
-        problem: what is wrong with a part of them, or that the name does not exist; else empty.
+        endpoints: each with its priority; empty when the name has no records.
+        ttl_s: how long they are valid, in seconds; 0 when not known.
+        problem: that a part of them could not be looked up, or that the name does not exist; otherwise empty.
     """
 
     endpoints: tuple[Ranked, ...]
@@ -82,7 +81,7 @@ class Found:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Host:
-    """A host's addresses, for how long they hold, and whether its name exists."""
+    """The addresses of a host, how long they are valid, and whether the host's name exists."""
 
     addresses: tuple[str, ...] = ()
     ttl_s: float = 0.0
@@ -93,7 +92,7 @@ class Finder:
     """Finds the endpoints of one name.
 
     Args:
-        name: whose addresses to use, or whose SRV records when there is no `port`.
+        name: the name to look up: its addresses, or without a `port` its SRV records.
     """
 
     def __init__(self, name: str, port: int | None, lookup: Lookup, options: DnsOptions) -> None:
@@ -104,7 +103,7 @@ class Finder:
         self._hosts: dict[str, _Host] = {}
 
     async def find(self) -> Found:
-        """Ask. Raises LookupFailed."""
+        """Look the name up. Raises LookupFailed."""
         if self._port is None:
             return await self._by_targets()
         host = await self._addresses(self.name)
@@ -115,7 +114,7 @@ class Finder:
         return Found(tuple(endpoints), host.ttl_s, "" if host.exists else _missing(self.name))
 
     async def _by_targets(self) -> Found:
-        """Those of SRV records. A host of which there is no answer keeps its last one; it fails only if all do."""
+        """The endpoints of SRV records. A host whose lookup fails keeps its last addresses. Fails if all lookups do."""
         answer = await self._lookup.targets(self.name)
         if not answer.records:
             return Found((), answer.ttl_s or 0.0, "" if answer.exists else _missing(self.name))
@@ -137,7 +136,7 @@ class Finder:
         missing = [name for name, host in self._hosts.items() if not host.exists]
         return Found(endpoints, ttl_s, _missing(missing[0]) if missing else "")
 
-    def _weighted(self, targets: Sequence[Target]) -> tuple[Ranked, ...]:
+    def _weighted(self, targets: Sequence[SrvRecord]) -> tuple[Ranked, ...]:
         domain = self.name.split(".", 2)[-1]
         endpoints: dict[str, Ranked] = {}
         for priority, group in itertools.groupby(targets, lambda target: target.priority):
@@ -156,7 +155,7 @@ class Finder:
                 return error
 
     async def _addresses(self, host: str) -> _Host:
-        """The addresses of a host in the families wanted. Raises LookupFailed."""
+        """The addresses of a host in the chosen families. Raises LookupFailed."""
         found: list[str] = []
         ttls: list[float] = []
         for kind in _FAMILIES[self._options.family]:
@@ -181,17 +180,17 @@ def _missing(name: str) -> str:
     return f"{name} does not exist in DNS"
 
 
-def _bounded(name: str, targets: Sequence[Target]) -> list[Target]:
-    """A bounded number, the lowest priorities first."""
+def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
+    """At most `MAX_TARGETS` records, those with the lowest priority numbers first."""
     if len(targets) > MAX_TARGETS:
         log.warning(
-            "%s has %d SRV records, more than %d: the others are left out", name, len(targets), MAX_TARGETS
+            "%s has %d SRV records, more than %d: the others are ignored", name, len(targets), MAX_TARGETS
         )
     return sorted(targets)[:MAX_TARGETS]
 
 
 def _shares(weights: Sequence[int]) -> list[int]:
-    """SRV weights as weights of endpoints, of which 0 gets nothing: in SRV it gets very little, and all 0 are equal."""
+    """Convert SRV weights. An endpoint of weight 0 gets no calls; in SRV it gets few, or equal shares if all are 0."""
     if not any(weights):
         return [100] * len(weights)
     if all(weights):

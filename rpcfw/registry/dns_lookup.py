@@ -1,7 +1,6 @@
-"""Questions to a name server, and their answers as plain values: addresses of a host, servers of a service.
+"""Asks a name server for the addresses of a host or the SRV records of a service.
 
-Everything of dnspython is here and nowhere else; when to ask, and what becomes of an answer, is not. SRV records are
-read as RFC 2782 has them.
+This is the only module that uses dnspython; its answers are plain values. SRV records follow RFC 2782.
 """
 
 from __future__ import annotations
@@ -15,17 +14,17 @@ MISSING = "dns:// needs dnspython: pip install 'rpcfw[dns]'"
 
 
 class LookupFailed(Exception):
-    """No answer could be had; the message says why. It says nothing about whether the name exists."""
+    """There was no answer; the message says why. The name may exist or not."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Answer:
-    """What a name server said.
+class DnsAnswer:
+    """The answer of a name server.
 
     Attributes:
-        records: texts of addresses, or `Target`; none when there are none.
-        ttl_s: for how long it holds, in seconds; None when the answer was that there is nothing.
-        exists: whether the name exists at all.
+        records: addresses as texts, or `SrvRecord`; may be empty.
+        ttl_s: how long the records are valid, in seconds; None when there are none.
+        exists: whether the name exists.
     """
 
     records: tuple[Any, ...]
@@ -34,8 +33,8 @@ class Answer:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
-class Target:
-    """One SRV record: the lowest priority that can be reached is used alone, weights share the calls within it."""
+class SrvRecord:
+    """One SRV record. Clients use the reachable servers with the lowest priority number, shared by their weights."""
 
     priority: int
     weight: int
@@ -44,24 +43,24 @@ class Target:
 
 
 class Lookup(Protocol):
-    """Asks a name server."""
+    """Looks up names in DNS."""
 
-    async def addresses(self, host: str, kind: str) -> Answer:
-        """The addresses of a host, of one kind: ``A`` or ``AAAA``. Raises LookupFailed."""
+    async def addresses(self, host: str, kind: str) -> DnsAnswer:
+        """The addresses of a host; `kind` is ``A`` or ``AAAA``. Raises LookupFailed."""
         ...
 
-    async def targets(self, name: str) -> Answer:
+    async def targets(self, name: str) -> DnsAnswer:
         """The SRV records of a name. Raises LookupFailed."""
         ...
 
 
-class Resolver:
-    """Asks one name server, or those of this system. Raises ImportError that says what to install.
+class DnsResolver:
+    """Asks one name server, or those of the system. Raises ImportError that says what to install.
 
     Args:
-        nameserver: IP address; empty for the system's, whose search list then completes short names.
-        port: of the name server.
-        timeout_s: seconds for one question, retries and TCP included.
+        nameserver: IP address; empty for those of the system, with the system's search list for short names.
+        port: port of the name server.
+        timeout_s: seconds for one lookup, including retries and TCP.
     """
 
     def __init__(self, nameserver: str = "", port: int = 53, *, timeout_s: float = 5.0) -> None:
@@ -71,20 +70,20 @@ class Resolver:
         self._timeout_s = timeout_s
         self._resolver: Any = None
 
-    async def addresses(self, host: str, kind: str) -> Answer:
-        """The addresses of a host, of one kind: ``A`` or ``AAAA``. Raises LookupFailed."""
+    async def addresses(self, host: str, kind: str) -> DnsAnswer:
+        """The addresses of a host; `kind` is ``A`` or ``AAAA``. Raises LookupFailed."""
         records, ttl_s, exists = await self._ask(host, kind)
-        return Answer(tuple(sorted({record.address for record in records})), ttl_s, exists)
+        return DnsAnswer(tuple(sorted({record.address for record in records})), ttl_s, exists)
 
-    async def targets(self, name: str) -> Answer:
+    async def targets(self, name: str) -> DnsAnswer:
         """The SRV records of a name. Raises LookupFailed."""
         records, ttl_s, exists = await self._ask(name, "SRV")
         targets = {
-            Target(record.priority, record.weight, record.target.to_text(omit_final_dot=True), record.port)
+            SrvRecord(record.priority, record.weight, record.target.to_text(omit_final_dot=True), record.port)
             for record in records
-            if record.target.to_text() != "." and record.port  # "." says that the service is not offered
+            if record.target.to_text() != "." and record.port  # "." means that the service is not offered
         }
-        return Answer(tuple(sorted(targets)), ttl_s, exists)
+        return DnsAnswer(tuple(sorted(targets)), ttl_s, exists)
 
     async def _ask(self, name: str, kind: str) -> tuple[Sequence[Any], float | None, bool]:
         dns = self._dns
@@ -99,7 +98,7 @@ class Resolver:
         except dns.resolver.NoAnswer:
             return (), None, True
         except (dns.exception.DNSException, OSError, ValueError) as error:
-            self._resolver = None  # the system may have other name servers by the next time
+            self._resolver = None  # read the system's settings again: its name servers may change
             raise LookupFailed(f"cannot look up {kind} of {name}: {error or type(error).__name__}") from None
         return tuple(answer), float(answer.chaining_result.minimum_ttl), True
 

@@ -1,7 +1,8 @@
-"""The registry in etcd, over its JSON gateway: `EtcdRegistry` joins a lease, a follower per service, and a board.
+"""`EtcdRegistry`, a registry in etcd, accessed over its JSON gateway.
 
-Registrations stand under ``prefix/service/address`` in the JSON of `Registration`, so that ``etcdctl get --prefix``
-shows them. Needs ``pip install 'rpcfw[etcd]'``, which is imported when a registry is made and not before.
+It joins an `etcd_lease`, which registers, an `etcd_watch` for each watched service, and a hub for the watchers. The
+keys are ``prefix/service/address``, the values the JSON of `Registration`: ``etcdctl get --prefix`` shows them. Needs
+``pip install 'rpcfw[etcd]'``, whose modules are imported when the first registry is made.
 """
 
 from __future__ import annotations
@@ -14,44 +15,50 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from rpcfw.chance import new_rng
 from rpcfw.endpoint import without_password
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry.link import TLS_OPTIONS, host_and_port, tls_context
+from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Away, Problems, end_all, seconds, split_options
-from rpcfw.registry.snapshots import Board
-from rpcfw.registry.upkeep import Upkeep
+from rpcfw.registry.remote import (
+    LEASE_S,
+    TIMEOUT_S,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port, tls_context
+from rpcfw.rng import new_rng
 
 if TYPE_CHECKING:
     from rpcfw.registry.etcd_gateway import Gateway
 
-LEASE_S = 10.0
-TIMEOUT_S = 5.0
 MAX_KEYS = 20_000
-"""The most registrations that `EtcdRegistry.services` looks at."""
+"""The largest number of registrations that `EtcdRegistry.services` reads."""
 _PORT = 2379
 _OPTIONS = frozenset({"lease_s", "timeout_s", *TLS_OPTIONS})
 
 
 class EtcdRegistry:
-    """Keeps who offers what in etcd 3.4 or later.
+    """Keeps registrations in etcd 3.4 or later.
 
     Attributes:
-        problem: why etcd cannot be reached at present, a sentence; empty when all is well.
+        problem: why etcd cannot be reached, as a sentence; empty while it can.
 
     Args:
-        urls: ``http://host:port`` of each member; one is used until it fails, then the next.
-        prefix: what all keys begin with.
-        lease_s: after so long without a sign of life a registration goes, rounded up to whole seconds. etcd raises it
-            to one and a half election timeouts (2 s by default).
+        urls: ``http://host:port`` of each member. One is used until it fails, then the next.
+        prefix: the beginning of all keys.
+        lease_s: a registration is removed this long after its server has died; rounded up to whole seconds. etcd raises
+            it to one and a half election timeouts (2 s by default).
         timeout_s: how long `register` and `services` wait for an answer.
-        tls: for ``https`` URLs.
-        login: user and password, where etcd has users.
+        tls: settings for ``https`` URLs.
+        login: user and password, if etcd requires them.
 
     Raises:
-        ValueError: at a URL or time that cannot be used.
-        ImportError: without aiohttp.
+        ValueError: a URL or time cannot be used.
+        ImportError: aiohttp is not installed.
     """
 
     def __init__(
@@ -74,18 +81,18 @@ class EtcdRegistry:
         self._lease_s = lease_s
         self._timeout_s = timeout_s
         self._gateway = _gateway(urls, timeout_s, tls, login)
-        self._board = Board(first=self._first, last=self._last)
-        self._problems = Problems(self._told)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(self._set_problem)
         self._followers: dict[str, asyncio.Task[None]] = {}
         self._ending: set[asyncio.Task[None]] = set()
-        self._upkeep: Upkeep | None = None
+        self._lease_keeper: LeaseKeeper | None = None
 
     @classmethod
     def from_url(cls, url: str) -> EtcdRegistry:
         """Read ``etcd://user:password@host:port,host:port/prefix?lease_s=10&timeout_s=5``.
 
-        Without a user it is etcdctl's, ETCDCTL_USER and ETCDCTL_PASSWORD of the environment. ``ca``, or ``cert`` and
-        ``key`` with it, name files and make it TLS. Raises ValueError that names what is wrong.
+        Without a user, those of etcdctl are used: ETCDCTL_USER and ETCDCTL_PASSWORD in the environment. ``ca``, or
+        ``cert`` and ``key`` with it, name files and make it TLS. Raises ValueError that names what is wrong.
         """
         parts, options = split_options(url, "etcd", _OPTIONS)
         user, _, hosts = parts.netloc.rpartition("@")
@@ -103,57 +110,57 @@ class EtcdRegistry:
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """See `Registry.register`."""
-        if self._upkeep is None:
-            from rpcfw.registry.etcd_lease import Lease
+        if self._lease_keeper is None:
+            from rpcfw.registry.etcd_lease import EtcdLeaseStore
 
-            self._upkeep = Upkeep(
-                Lease(self._gateway, self._prefix, self._lease_s),
+            self._lease_keeper = LeaseKeeper(
+                EtcdLeaseStore(self._gateway, self._prefix, self._lease_s),
                 lease_s=self._lease_s,
                 timeout_s=self._timeout_s,
                 report=lambda problem: self._problems.report("registrations", problem),
                 rng=new_rng(),
             )
-        return self._upkeep.register(registration)
+        return self._lease_keeper.register(registration)
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
         """See `Registry.watch`. Watchers of one service share one stream."""
-        return self._board.watch(service)
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
         """See `Registry.services`. Raises RpcError UNAVAILABLE."""
-        from rpcfw.registry.etcd_gateway import Ranged
+        from rpcfw.registry.etcd_gateway import RangeResponse
         from rpcfw.registry.etcd_keys import folder_of, range_of, service_of
 
         body = {**range_of(folder_of(self._prefix)), "keys_only": True, "limit": MAX_KEYS}
         try:
             async with asyncio.timeout(self._timeout_s):
-                ranged = await self._gateway.ask("kv/range", body, Ranged)
-        except Away as away:
-            raise RpcError(Code.UNAVAILABLE, str(away)) from away
+                ranged = await self._gateway.ask("kv/range", body, RangeResponse)
+        except StoreUnavailable as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from error
         except TimeoutError:
             raise RpcError(Code.UNAVAILABLE, f"etcd does not answer within {self._timeout_s:g} s") from None
         return frozenset(service_of(self._prefix, entry.key) for entry in ranged.kvs) - {""}
 
     async def close(self) -> None:
-        """See `Registry.close`. What is registered is taken back, unless etcd is away."""
-        if self._upkeep is not None:
-            await self._upkeep.close()
-        self._board.close()
+        """See `Registry.close`. Registrations are removed if etcd can be reached."""
+        if self._lease_keeper is not None:
+            await self._lease_keeper.close()
+        self._hub.close()
         await end_all([*self._followers.values(), *self._ending])
         self._followers.clear()
         await self._gateway.close()
 
     # ------------------------------------------------------------------------------------ watched services
 
-    def _first(self, service: str) -> None:
-        from rpcfw.registry.etcd_watch import Follower
+    def _first_watcher(self, service: str) -> None:
+        from rpcfw.registry.etcd_watch import EtcdFollower
 
-        follower = Follower(
+        follower = EtcdFollower(
             self._gateway,
             self._prefix,
             service,
             grace_s=self._lease_s,
-            publish=lambda registrations: self._board.publish(service, registrations),
+            publish=lambda registrations: self._hub.publish(service, registrations),
         )
 
         def report(problem: str) -> None:
@@ -162,16 +169,16 @@ class EtcdRegistry:
         task = asyncio.create_task(follower.run(report, new_rng()), name=f"rpcfw watch of {service}")
         self._followers[service] = task
 
-    def _last(self, service: str) -> None:
+    def _last_watcher(self, service: str) -> None:
         task = self._followers.pop(service, None)
         if task is not None:
             task.cancel()
             self._ending.add(task)
             task.add_done_callback(self._ending.discard)
-        self._board.forget(service)
+        self._hub.forget(service)
         self._problems.report(service, "")
 
-    def _told(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         self.problem = problem
 
 
@@ -180,16 +187,16 @@ def _gateway(
 ) -> Gateway:
     try:
         from rpcfw.registry.etcd_gateway import Gateway
-        from rpcfw.registry.etcd_login import Login
+        from rpcfw.registry.etcd_login import EtcdLogin
     except ModuleNotFoundError as error:
         raise ImportError(f"a registry in etcd needs {error.name}: pip install 'rpcfw[etcd]'") from error
-    # Two members at least are tried within the time of a call.
+    # So that at least two members are tried within the timeout of a call.
     timeout_s /= min(2, len(urls))
-    return Gateway(urls, timeout_s=timeout_s, tls=tls, login=Login(*login) if login else None)
+    return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
 
 
 def _member(url: str, member: str) -> str:
-    """``host:port`` of one member, with etcd's own port where none is given. Raises ValueError."""
+    """``host:port`` of one member, with etcd's default port when none is given. Raises ValueError."""
     try:
         host, port = host_and_port(member, _PORT)
     except ValueError as error:
@@ -198,7 +205,7 @@ def _member(url: str, member: str) -> str:
 
 
 def _login(url: str, user: str) -> tuple[str, str] | None:
-    """User and password out of a URL, or as the environment has them for etcdctl. Raises ValueError."""
+    """User and password from a URL, or from etcdctl's environment variables. Raises ValueError."""
     if user:
         name, colon, password = (unquote(part) for part in user.partition(":"))
     else:
@@ -206,7 +213,7 @@ def _login(url: str, user: str) -> tuple[str, str] | None:
     if name and not colon:
         password = os.environ.get("ETCDCTL_PASSWORD", "")
     if not user and not password:
-        return None  # etcdctl would ask for it
+        return None  # etcdctl would prompt for the password
     if name and not password:
         raise ValueError(
             f"{without_password(url)!r}: the user {name!r} lacks a password: write etcd://{name}:PASSWORD@HOST, or set "

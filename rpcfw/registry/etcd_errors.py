@@ -1,4 +1,4 @@
-"""What etcd's gateway refuses and what breaks on the way to it, as a sentence with the fix."""
+"""Errors of etcd and of the connection to it, as sentences that say how to fix them."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator
 import aiohttp
 import msgspec
 
-from rpcfw.registry.link import link_problem, system_error
-from rpcfw.registry.remote import Away
+from rpcfw.registry.remote import StoreUnavailable
+from rpcfw.registry.store_connection import connection_problem, system_error
 
 INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED, FAILED_PRECONDITION, UNAUTHENTICATED = 3, 5, 7, 9, 16
-"""Codes of gRPC."""
+"""gRPC status codes that etcd uses."""
 _TRIED_ELSEWHERE = frozenset({1, 4, 8, 13, 14})
-"""gRPC codes that another member may not give: cancelled, deadline, exhausted, internal, unavailable."""
+"""gRPC codes after which another member is tried: cancelled, deadline, exhausted, internal, unavailable."""
 _NO_USER, _OLD_TOKEN = "user name is empty", "revision of auth store is old"
 _FIXES = {
     _NO_USER: "; give user and password in the URL: etcd://USER:PASSWORD@HOST",
@@ -31,64 +31,68 @@ _GATEWAY_OFF = (
 )
 
 
-class Refused(Away):
-    """etcd answered with an error that no other member would spare us. `code` is gRPC's."""
+class EtcdRefusal(StoreUnavailable):
+    """etcd refused a request, and every other member would too. `code` is gRPC's."""
 
     def __init__(self, message: str, code: int, *, of_token: bool = False) -> None:
         super().__init__(message)
         self.code = code
         self.of_token = of_token
-        """Whether a new token may help, as etcd's own client sees it."""
+        """Whether the request may succeed with a new token, by the rules of etcd's own client."""
 
 
-class _Error(msgspec.Struct, frozen=True):
+class ErrorBody(msgspec.Struct, frozen=True):
+    """The body of an error response. The gateway has the gRPC code in one of two fields."""
+
     message: str = ""
     code: int = 0
     grpc_code: int = 0
 
 
-def refusal(url: str, status: int, body: bytes) -> Away:
-    """What an answer means that is no success."""
+def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
+    """The exception for a response with an error status."""
     try:
-        error = msgspec.json.decode(body, type=_Error, strict=False)
+        error = msgspec.json.decode(body, type=ErrorBody, strict=False)
     except msgspec.MsgspecError:
         if status == 404:
-            return Away(f"etcd at {url} {_GATEWAY_OFF}")
-        error = _Error(message=body[:200].decode(errors="replace").strip())
+            return StoreUnavailable(f"etcd at {url} {_GATEWAY_OFF}")
+        error = ErrorBody(message=body[:200].decode(errors="replace").strip())
     text = f"etcd at {url} answers {status}: {error.message or 'without a reason'}{fix(error.message)}"
     code = error.code or error.grpc_code
     if code in _TRIED_ELSEWHERE or (not code and status >= 500):
-        return Away(text)
+        return StoreUnavailable(text)
     of_token = code == UNAUTHENTICATED or _NO_USER in error.message or _OLD_TOKEN in error.message
-    return Refused(text, code, of_token=of_token)
+    return EtcdRefusal(text, code, of_token=of_token)
 
 
 def fix(reason: str) -> str:
-    """How to fix what etcd gives as its reason; empty where the reason says it."""
+    """How to fix the error that etcd gives as its reason; empty when the reason itself says so."""
     return next((what for said, what in _FIXES.items() if said in reason), "")
 
 
 @contextlib.asynccontextmanager
 async def translated(url: str) -> AsyncIterator[None]:
-    """What aiohttp, the system and a wrong answer raise, as `Away`."""
+    """Turn errors of aiohttp, of the system and of decoding into `StoreUnavailable`."""
     try:
         yield
     except TimeoutError:
-        raise Away(f"etcd at {url} does not answer in time") from None
+        raise StoreUnavailable(f"etcd at {url} does not answer in time") from None
     except (aiohttp.ClientError, OSError, EOFError) as error:
-        raise Away(f"etcd at {url} cannot be reached: {_trouble(error)}") from error
+        raise StoreUnavailable(f"etcd at {url} cannot be reached: {_trouble(error)}") from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Away(f"etcd at {url} answers what is not etcd's: {error}; is it etcd 3.4 or later?") from error
+        raise StoreUnavailable(
+            f"etcd at {url} sent an answer that is not etcd's: {error}; is it etcd 3.4 or later?"
+        ) from error
 
 
 def _trouble(error: Exception) -> str:
-    """Why, and the fix; aiohttp's own words name the address once more."""
+    """The cause and the fix. aiohttp's own text would repeat the address."""
     cause = system_error(error)
     lost = cause is not None and cause.errno in (errno.ECONNRESET, errno.EPIPE)
     if isinstance(error, aiohttp.ClientConnectorError) and (lost or cause is None):
-        # A server ends a handshake in either way, by the moment: it closes, or it closes with bytes unread, a reset.
+        # Depending on timing, a server that ends a handshake closes the connection normally or resets it.
         return f"it closed the connection during the TLS handshake; {_WHAT}"
     if cause is not None:
-        return link_problem(cause, _WHAT if lost else "check that etcd runs and listens exactly there")
+        return connection_problem(cause, _WHAT if lost else "check that etcd runs and listens exactly there")
     said = (getattr(error, "message", "") or str(error) or type(error).__name__).splitlines()[0].rstrip(":")
     return f"{said}; {_WHAT}"

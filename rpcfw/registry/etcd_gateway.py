@@ -1,7 +1,7 @@
-"""A client of etcd's JSON gateway: requests and one kind of stream over plain HTTP, several addresses tried in turn.
+"""A client of etcd's JSON gateway: requests and watches over HTTP, at several members in turn.
 
-Sizes are bounded, and whatever goes wrong is an `Away` that says where and why (`etcd_errors`). What the answers mean
-is for others.
+The size of an answer is bounded, and every failure is a `StoreUnavailable` whose message says where and why
+(`etcd_errors`). What the answers mean is decided in `etcd_lease` and `etcd_watch`.
 Needs aiohttp. Source: etcd's documentation, "gRPC gateway" (3.4), whose numbers come as strings and keys as base64.
 """
 
@@ -17,18 +17,18 @@ from typing import Any, TypeVar
 import aiohttp
 import msgspec
 
-from rpcfw.registry.etcd_errors import Refused, refusal, translated
-from rpcfw.registry.etcd_login import PATH, Authenticated, Login
-from rpcfw.registry.remote import Away
+from rpcfw.registry.etcd_errors import ErrorBody, EtcdRefusal, refusal, translated
+from rpcfw.registry.etcd_login import PATH, AuthenticateResponse, EtcdLogin
+from rpcfw.registry.remote import StoreUnavailable
 
 MAX_ANSWER_BYTES = 16 * 1024 * 1024
-"""The longest answer, and the longest message of a stream, that is read."""
+"""The largest response, and the largest message of a watch, that is accepted."""
 
 T = TypeVar("T")
 
 
-class Head(msgspec.Struct, frozen=True):
-    """The head of each answer. etcd leaves out what is zero."""
+class ResponseHeader(msgspec.Struct, frozen=True):
+    """The header of each response. etcd omits fields that are zero."""
 
     cluster_id: str = ""
     revision: int = 0
@@ -36,7 +36,7 @@ class Head(msgspec.Struct, frozen=True):
 
 
 class KeyValue(msgspec.Struct, frozen=True):
-    """A key and its value, both in base64, as the gateway has them."""
+    """A key and its value. msgspec decodes their base64."""
 
     key: bytes = b""
     value: bytes = b""
@@ -44,68 +44,62 @@ class KeyValue(msgspec.Struct, frozen=True):
     lease: int = 0
 
 
-class Event(msgspec.Struct, frozen=True):
-    """A change: a put, whose type is left out, or ``DELETE``."""
+class WatchEvent(msgspec.Struct, frozen=True):
+    """A change of a key: ``DELETE``, or a put, whose type etcd omits."""
 
     kv: KeyValue
     type: str = "PUT"
 
 
-class Granted(msgspec.Struct, frozen=True):
-    """A lease: its number, and its time to live in seconds; that is 0 when there is no such lease."""
+class LeaseGrantResponse(msgspec.Struct, frozen=True):
+    """A lease: its ID, and its time to live in seconds, which is 0 when the lease does not exist."""
 
     ID: int = 0
     TTL: int = 0
 
 
-class Kept(msgspec.Struct, frozen=True):
-    """The answer to a keepalive, which is a stream of one message."""
+class KeepAliveResponse(msgspec.Struct, frozen=True):
+    """The response to a keepalive, which is a stream of one message."""
 
-    result: Granted
+    result: LeaseGrantResponse
 
 
-class Ranged(msgspec.Struct, frozen=True):
-    """The answer to a range."""
+class RangeResponse(msgspec.Struct, frozen=True):
+    """The response to a range request."""
 
-    header: Head = Head()
+    header: ResponseHeader = ResponseHeader()
     kvs: list[KeyValue] = []
 
 
-class _Response(msgspec.Struct, frozen=True):
-    response_range: Ranged = Ranged()
+class _RangeInTxn(msgspec.Struct, frozen=True):
+    response_range: RangeResponse = RangeResponse()
 
 
-class Done(msgspec.Struct, frozen=True):
-    """The answer to a transaction, or to anything of which only the head matters."""
+class TxnResponse(msgspec.Struct, frozen=True):
+    """The response to a transaction, and to other requests of which only the header is needed."""
 
-    header: Head = Head()
-    responses: list[_Response] = []
+    header: ResponseHeader = ResponseHeader()
+    responses: list[_RangeInTxn] = []
 
 
-class Watched(msgspec.Struct, frozen=True):
+class WatchResponse(msgspec.Struct, frozen=True):
     """A message of a watch."""
 
-    header: Head = Head()
+    header: ResponseHeader = ResponseHeader()
     created: bool = False
     canceled: bool = False
     compact_revision: int = 0
     cancel_reason: str = ""
-    events: list[Event] = []
+    events: list[WatchEvent] = []
 
 
-class _Error(msgspec.Struct, frozen=True):
-    message: str = ""
-    code: int = 0
-    grpc_code: int = 0
-
-
-class _Message(msgspec.Struct, frozen=True):
-    result: Watched | None = None
-    error: _Error | None = None
+class _StreamMessage(msgspec.Struct, frozen=True):
+    result: WatchResponse | None = None
+    error: ErrorBody | None = None
 
 
 def base64_of(data: bytes | str) -> str:
-    """As the gateway wants keys and values."""
+    """The encoding of keys and values in requests."""
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
 
 
@@ -114,13 +108,13 @@ def _headers(token: str) -> dict[str, str]:
 
 
 class Gateway:
-    """etcd at one or several addresses, of which one is used until it fails. Opened by the first request.
+    """A connection to etcd. One member is used until it fails, then the next. The first request opens it.
 
     Args:
         urls: ``http://host:port`` of each member.
-        timeout_s: for one request to one member.
-        tls: for ``https``.
-        login: who asks, where etcd has users.
+        timeout_s: timeout of one request to one member.
+        tls: settings for ``https``.
+        login: the user, if etcd requires one.
     """
 
     def __init__(
@@ -129,7 +123,7 @@ class Gateway:
         *,
         timeout_s: float,
         tls: ssl.SSLContext | None = None,
-        login: Login | None = None,
+        login: EtcdLogin | None = None,
     ) -> None:
         self._urls = tuple(urls)
         self._current = 0
@@ -140,25 +134,25 @@ class Gateway:
         self._closed = False
 
     async def ask(self, path: str, body: dict[str, Any], answer: type[T]) -> T:
-        """One request and its answer. Raises `Away` when no member answers, `Refused` when one says no."""
+        """One request. Raises `EtcdRefusal` when a member refuses it, and `StoreUnavailable` when none answers."""
         problems = []
         for _ in self._urls:
             url = self._urls[self._current]
             try:
                 return await self._ask_as_user(url, path, body, answer)
-            except Refused:
+            except EtcdRefusal:
                 raise
-            except Away as away:
-                problems.append(str(away))
+            except StoreUnavailable as error:
+                problems.append(str(error))
                 self.leave(url)
-        raise Away("; ".join(problems))
+        raise StoreUnavailable("; ".join(problems))
 
     async def _ask_as_user(self, url: str, path: str, body: dict[str, Any], answer: type[T]) -> T:
-        """One request, and once more with a new token when that is what the member wants."""
+        """Send a request, and again with a new token if etcd says that the token is the problem."""
         token = await self._token(url)
         try:
             return await self._ask(url, path, body, answer, token)
-        except Refused as refused:
+        except EtcdRefusal as refused:
             if self._login is None or not refused.of_token:
                 raise
             self._login.forget(token)
@@ -167,7 +161,7 @@ class Gateway:
     async def _token(self, url: str) -> str:
         if self._login is None:
             return ""
-        return await self._login.token(lambda body: self._ask(url, PATH, body, Authenticated))
+        return await self._login.token(lambda body: self._ask(url, PATH, body, AuthenticateResponse))
 
     async def _ask(self, url: str, path: str, body: dict[str, Any], answer: type[T], token: str = "") -> T:
         async with (
@@ -181,14 +175,16 @@ class Gateway:
             async for chunk in response.content.iter_any():
                 data += chunk
                 if len(data) > MAX_ANSWER_BYTES:
-                    raise Away(f"etcd at {url} answers {path} with more than {MAX_ANSWER_BYTES:,} bytes")
+                    raise StoreUnavailable(
+                        f"etcd at {url} answers {path} with more than {MAX_ANSWER_BYTES:,} bytes"
+                    )
             if response.status != 200:
                 raise refusal(url, response.status, bytes(data))
             return msgspec.json.decode(data, type=answer, strict=False)
 
     @contextlib.asynccontextmanager
     async def watch(self, create: dict[str, Any]) -> AsyncIterator[Stream]:
-        """A watch at the current member. What its `Stream` raises, moves on to the next member."""
+        """Open a watch at the current member. An error inside the block switches to the next member."""
         url = self._urls[self._current]
         endless = aiohttp.ClientTimeout(total=None, sock_connect=self._timeout_s)
         request = {"create_request": create}
@@ -208,19 +204,19 @@ class Gateway:
                     if response.status != 200:
                         raise refusal(url, response.status, await response.content.read(4096))
                     yield Stream(url, response.content)
-        except Away as away:
-            if self._login is not None and isinstance(away, Refused):
-                self._login.forget(token)  # etcd does not say whether that is why
+        except StoreUnavailable as error:
+            if self._login is not None and isinstance(error, EtcdRefusal):
+                self._login.forget(token)  # etcd does not say whether the token was the reason
             self.leave(url)
             raise
 
     def leave(self, url: str = "") -> None:
-        """Use the next member from now on, unless that is done already."""
+        """Use the next member from now on. With a URL, only if that member is still the current one."""
         if not url or self._urls[self._current] == url:
             self._current = (self._current + 1) % len(self._urls)
 
     async def close(self) -> None:
-        """Give up all connections. May be called again."""
+        """Close all connections. May be called again."""
         self._closed = True
         session, self._session = self._session, None
         if session is not None:
@@ -228,9 +224,9 @@ class Gateway:
 
     def _opened(self) -> aiohttp.ClientSession:
         if self._closed:
-            raise Away("the registry is closed")
+            raise StoreUnavailable("the registry is closed")
         if self._session is None:
-            # Every watch has a connection of its own: no limit here, their number is that of the services watched.
+            # No limit: each watch needs its own connection, and there are as many as watched services.
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
         return self._session
 
@@ -241,12 +237,12 @@ class Stream:
     def __init__(self, url: str, content: aiohttp.StreamReader) -> None:
         self._url = url
         self._content = content
-        self._decoder = msgspec.json.Decoder(_Message, strict=False)
+        self._decoder = msgspec.json.Decoder(_StreamMessage, strict=False)
         self._buffer = bytearray()
         self._searched = 0
 
-    async def next(self) -> Watched:
-        """The next message. Cancelling loses none. Raises `Away` when the stream breaks or ends."""
+    async def next(self) -> WatchResponse:
+        """Wait for the next message. Cancelling loses none. Raises `StoreUnavailable` when the watch breaks or ends."""
         while True:
             end = self._buffer.find(b"\n", self._searched)
             if end >= 0:
@@ -255,14 +251,16 @@ class Stream:
                 self._searched = 0
                 message = self._decoder.decode(line)
                 if message.error is not None:
-                    raise Away(f"etcd at {self._url} ends the watch: {message.error.message}")
+                    raise StoreUnavailable(f"etcd at {self._url} ends the watch: {message.error.message}")
                 if message.result is not None:
                     return message.result
                 continue
             self._searched = len(self._buffer)
             if self._searched > MAX_ANSWER_BYTES:
-                raise Away(f"etcd at {self._url} sends a message of more than {MAX_ANSWER_BYTES:,} bytes")
+                raise StoreUnavailable(
+                    f"etcd at {self._url} sends a message of more than {MAX_ANSWER_BYTES:,} bytes"
+                )
             chunk = await self._content.readany()
             if not chunk:
-                raise Away(f"etcd at {self._url} has ended the watch")
+                raise StoreUnavailable(f"etcd at {self._url} has ended the watch")
             self._buffer += chunk

@@ -1,4 +1,4 @@
-"""Where registrations stand in etcd: ``prefix/service/address``; the ranges with those of one service, or with all."""
+"""The keys of registrations in etcd, ``prefix/service/address``, and the ranges of one service and of all."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rpcfw.registry.registration import Registration
 
 
 def folder_of(prefix: str, service: str = "") -> str:
-    """What the keys of a service, or all keys, begin with. A slash in a service's name is escaped."""
+    """The common beginning of a service's keys, or of all keys. A slash in a service's name is escaped."""
     return f"{prefix}/{quote(service, safe='')}/" if service else f"{prefix}/"
 
 
@@ -19,12 +19,12 @@ def key_of(prefix: str, registration: Registration) -> str:
 
 
 def range_of(folder: str) -> dict[str, str]:
-    """All keys that begin with the folder: the key and range_end of a request."""
+    """The ``key`` and ``range_end`` of a request for all keys that begin with the folder."""
     return {"key": base64_of(folder), "range_end": base64_of(folder[:-1] + chr(ord(folder[-1]) + 1))}
 
 
 def service_of(prefix: str, key: bytes) -> str:
-    """The service a key belongs to; empty when it is none of ours."""
+    """The service of a key; empty when it is not a key of a registration."""
     text = key.decode(errors="replace")
     folder = folder_of(prefix)
     service, slash, address = text.removeprefix(folder).partition("/")

@@ -1,6 +1,6 @@
-"""A user of etcd and the token that stands for it, which its JSON gateway takes with each request.
+"""Logs in to etcd as a user. The JSON gateway wants the resulting token with each request.
 
-Tokens run out, and those of a user end when its password or roles change. So one that is refused is replaced. Source:
+Tokens expire, and become invalid when the user's password or roles change, so a refused token is replaced. Source:
 etcd's documentation, "gRPC gateway: set up authentication".
 """
 
@@ -11,23 +11,23 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from rpcfw.registry.etcd_errors import FAILED_PRECONDITION, Refused
+from rpcfw.registry.etcd_errors import FAILED_PRECONDITION, EtcdRefusal
 
 PATH = "auth/authenticate"
 
 
-class Authenticated(msgspec.Struct, frozen=True):
-    """The answer to a login."""
+class AuthenticateResponse(msgspec.Struct, frozen=True):
+    """The response to a login."""
 
     token: str
 
 
-class Login:
-    """One user.
+class EtcdLogin:
+    """One user and its current token.
 
     Args:
-        user: its name.
-        password: of the user.
+        user: the user's name.
+        password: the user's password.
     """
 
     def __init__(self, user: str, password: str) -> None:
@@ -35,22 +35,22 @@ class Login:
         self._token: str | None = None
         self._turn = asyncio.Lock()
 
-    async def token(self, ask: Callable[[dict[str, str]], Awaitable[Authenticated]]) -> str:
-        """The token, for which `ask` sends a login where there is none; empty when this etcd has no users.
+    async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
+        """The token. Without one, `ask` is called to log in. Empty when authentication is off in etcd.
 
-        Requests that need one at the same time share it: a login costs etcd a tenth of a second of computing.
+        Concurrent requests share one login, which takes etcd a tenth of a second of processor time.
         """
         async with self._turn:
             if self._token is None:
                 try:
                     self._token = (await ask(self._body)).token
-                except Refused as refused:
+                except EtcdRefusal as refused:
                     if refused.code != FAILED_PRECONDITION:
                         raise
                     self._token = ""  # authentication is not enabled
             return self._token
 
     def forget(self, token: str) -> None:
-        """A token was refused: get another at the next request, unless that is done already."""
+        """A token was refused: log in again at the next request, unless there is a newer token already."""
         if self._token == token:
             self._token = None

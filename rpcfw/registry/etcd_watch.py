@@ -1,8 +1,8 @@
-"""What etcd says of one service, followed by one task: a range once, then a watch from the next revision on.
+"""Follows the registrations of one service in etcd: reads its range once, then watches from the next revision on.
 
-After a break the watch goes on where it was. When the history it needs was compacted, the range is read anew; when
-etcd has lost its data, what was known stays known for the time of a lease, in which servers register again. A range is
-read again now and then, against a watch that has died without a word. Source: etcd's documentation, "KV API
+After a lost connection the watch resumes at the same revision. If the history it needs was compacted, the range is read
+again. If etcd has lost its data, known registrations are kept for the length of a lease, so that servers can register
+again. The range is also read periodically, in case a watch has stopped silently. Source: etcd's documentation, "KV API
 guarantees" and "Interacting with etcd: watch historical changes of keys".
 """
 
@@ -16,38 +16,45 @@ from collections.abc import Callable
 
 import msgspec
 
-from rpcfw.registry.etcd_errors import Refused, fix
-from rpcfw.registry.etcd_gateway import Gateway, Head, KeyValue, Ranged, Stream, Watched
+from rpcfw.registry.etcd_errors import EtcdRefusal, fix
+from rpcfw.registry.etcd_gateway import (
+    Gateway,
+    KeyValue,
+    RangeResponse,
+    ResponseHeader,
+    Stream,
+    WatchResponse,
+)
 from rpcfw.registry.etcd_keys import folder_of, range_of
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Away, Entries, Pauses
+from rpcfw.registry.remote import Backoff, EntryReader, StoreUnavailable
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 log = logging.getLogger("rpcfw.registry")
 
 CHECK_S = 10.0
-"""How often the range is read beside the watch. Also the longest that a watch which died silently goes unnoticed."""
+"""Interval at which the range is read beside the watch. A watch that dies silently is noticed within it."""
 _CHECK_AFTER_BREAK_S = 2.0
-"""After a break the range is read within this time, at a moment of chance, so that not all clients read at once."""
+"""After a lost connection the range is read after a random time up to this, so that clients do not all read at once."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Lost:
-    """A registration that was there before etcd lost its data."""
+    """A registration from before etcd lost its data."""
 
     registration: Registration
     until: float
 
 
-class Follower:
+class EtcdFollower:
     """Follows one service and publishes each change.
 
     Args:
-        gateway: etcd.
-        prefix: of all keys.
-        service: whose registrations.
-        grace_s: how long registrations stay known after etcd has lost its data.
-        publish: told of all registrations after each change.
+        gateway: the connection to etcd.
+        prefix: the beginning of all keys.
+        service: its name.
+        grace_s: how long registrations are kept after etcd has lost its data.
+        publish: called with all registrations after each change.
     """
 
     def __init__(
@@ -64,24 +71,24 @@ class Follower:
         self._service = service
         self._grace_s = grace_s
         self._publish = publish
-        self._entries = Entries("etcd")
+        self._entries = EntryReader("etcd")
         self._known: dict[bytes, Registration] = {}
         self._lost: dict[bytes, _Lost] = {}
-        self._head: Head | None = None
-        """Up to which revision all is known, of which etcd."""
+        self._head: ResponseHeader | None = None
+        """Header of the last response: the revision up to which everything is known, and the cluster it belongs to."""
         self._to_read = True
-        """The range has to be read before the watch can go on."""
+        """The range has to be read before the watch can start or resume."""
         self._check_at = 0.0
         self._fault = ""
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
-        """Follow until cancelled. `report` is told of each problem, and of its end by an empty text."""
+        """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
         loop = asyncio.get_running_loop()
-        pauses = Pauses(rng)
+        backoff = Backoff(rng)
         while True:
             try:
                 if self._to_read:
-                    self._take(await self._range())
+                    self._take_over(await self._range())
                     self._check_at = loop.time() + CHECK_S
                 else:
                     self._check_at = loop.time() + rng.uniform(0.0, _CHECK_AFTER_BREAK_S)
@@ -90,23 +97,23 @@ class Follower:
                     while True:
                         message = await self._message(stream)
                         if message.created:
-                            pauses.reset()
+                            backoff.reset()
                             report("")
                         if not self._apply(message):
                             break
-            except Away as away:
-                report(str(away))
-                await asyncio.sleep(pauses.next_s())
-            except Exception as error:  # a fault here must not end the watch
+            except StoreUnavailable as error:
+                report(str(error))
+                await asyncio.sleep(backoff.next_s())
+            except Exception as error:  # a bug here must not end the watch
                 problem = f"watching {self._service} in etcd failed with {error!r}: please report this"
                 if problem != self._fault:
                     self._fault = problem
                     log.exception("watching %s in etcd failed", self._service)
                 report(problem)
-                await asyncio.sleep(pauses.next_s())
+                await asyncio.sleep(backoff.next_s())
 
-    async def _message(self, stream: Stream) -> Watched:
-        """The next message of the watch, and what else comes due while waiting for it."""
+    async def _message(self, stream: Stream) -> WatchResponse:
+        """The next message of the watch. Meanwhile, expire lost registrations and read the range when it is time."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -117,24 +124,26 @@ class Follower:
             except TimeoutError:
                 pass
             self._lost = {key: lost for key, lost in self._lost.items() if lost.until > loop.time()}
-            self._say()
+            self._publish_all()
             if loop.time() >= self._check_at:
                 before = self._known
-                self._take(await self._range())
+                self._take_over(await self._range())
                 self._check_at = loop.time() + CHECK_S
                 if self._known != before:
-                    raise Away(f"etcd has not told of a change of {self._service}: watching it anew")
+                    raise StoreUnavailable(
+                        f"etcd did not report a change of {self._service}: opening a new watch"
+                    )
 
-    async def _range(self) -> Ranged:
+    async def _range(self) -> RangeResponse:
         body = {**range_of(self._folder), "limit": MAX_REGISTRATIONS + 1}
-        return await self._gateway.ask("kv/range", body, Ranged)
+        return await self._gateway.ask("kv/range", body, RangeResponse)
 
     @property
     def _revision(self) -> int:
         return self._head.revision if self._head is not None else 0
 
-    def _is_another(self, head: Head) -> bool:
-        """True when this is not the etcd whose revisions are known: another cluster, or one that lost its data."""
+    def _is_other_history(self, head: ResponseHeader) -> bool:
+        """Whether revisions from before mean nothing here: it is another cluster, or one that has lost its data."""
         known = self._head
         return known is not None and (
             head.cluster_id != known.cluster_id
@@ -142,9 +151,9 @@ class Follower:
             or head.raft_term < known.raft_term
         )
 
-    def _take(self, ranged: Ranged) -> None:
-        """All there is, as a range says."""
-        if self._is_another(ranged.header):
+    def _take_over(self, ranged: RangeResponse) -> None:
+        """Take over the result of a range request."""
+        if self._is_other_history(ranged.header):
             until = asyncio.get_running_loop().time() + self._grace_s
             self._lost |= {key: _Lost(registration, until) for key, registration in self._known.items()}
         self._known = {}
@@ -152,28 +161,28 @@ class Follower:
             self._put(entry)
         self._head = ranged.header
         self._to_read = False
-        self._say()
+        self._publish_all()
 
-    def _apply(self, message: Watched) -> bool:
-        """What the watch says, less what a range has said. False when the watch has to be made anew."""
+    def _apply(self, message: WatchResponse) -> bool:
+        """Apply a message of the watch, without changes known already. False when the watch has to be opened again."""
         if message.canceled and not message.compact_revision:
             reason = message.cancel_reason or "without a reason"
-            raise Refused(f"etcd cancels the watch of {self._service}: {reason}{fix(reason)}", 0)
-        if message.canceled or (message.created and self._is_another(message.header)):
+            raise EtcdRefusal(f"etcd cancels the watch of {self._service}: {reason}{fix(reason)}", 0)
+        if message.canceled or (message.created and self._is_other_history(message.header)):
             self._to_read = True
             return False
         assert self._head is not None
-        news = [event for event in message.events if event.kv.mod_revision > self._head.revision]
-        for event in news:
+        new_events = [event for event in message.events if event.kv.mod_revision > self._head.revision]
+        for event in new_events:
             if event.type == "DELETE":
                 self._known.pop(event.kv.key, None)
                 self._lost.pop(event.kv.key, None)
             else:
                 self._put(event.kv)
-        if news:
-            # A message holds whole revisions. Its head may be far ahead: of what has not been sent yet.
-            self._head = msgspec.structs.replace(message.header, revision=news[-1].kv.mod_revision)
-            self._say()
+        if new_events:
+            # A message has whole revisions, but its header may be ahead of the events that have been sent.
+            self._head = msgspec.structs.replace(message.header, revision=new_events[-1].kv.mod_revision)
+            self._publish_all()
         return True
 
     def _put(self, entry: KeyValue) -> None:
@@ -184,6 +193,6 @@ class Follower:
         if registration is not None and len(self._known) <= MAX_REGISTRATIONS:
             self._known[entry.key] = registration
 
-    def _say(self) -> None:
+    def _publish_all(self) -> None:
         lost = {key: lost.registration for key, lost in self._lost.items()}
         self._publish(frozenset({**lost, **self._known}.values()))

@@ -1,8 +1,8 @@
-"""Endpoints from a file that is read again when it changes: TOML or JSON, by its name.
+"""Endpoints from a TOML or JSON file, which is read again when it changes.
 
 ``[services]`` has a list of URLs for each service, or a table of ``version`` and ``endpoints``; ``"*"`` stands for all
-services that are not named. What a program writes is best put in place by a rename: a file that is written where it
-lies is read when it has been the same for one interval. After Prometheus's file-based discovery.
+services that are not named. A program should write a new file and rename it over the old one. A file that is changed in
+place is read once it has stayed the same for one interval. After Prometheus's file-based discovery.
 """
 
 from __future__ import annotations
@@ -22,36 +22,37 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import Listing
 from rpcfw.registry.listing_file import MAX_FILE_BYTES, SUFFIXES, ListingFileError
 from rpcfw.registry.listing_file import read_listing as _parse
-from rpcfw.registry.refusal import Refused
+from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.snapshots import Board
+from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.static import named
 
 log = logging.getLogger("rpcfw.registry")
 
 _State = tuple[int, bytes]
-"""Inode and digest of the content. Size and times do not tell one state of a file from another: tools preserve them."""
+"""Inode and digest of the content. Size and times are not enough to detect a change, since some tools preserve them."""
 
 
 class FileRegistry:
-    """Says what a file says, and notices when it changes. It reads the file while somebody watches.
+    """Lists the endpoints in a file. While a service is watched, it checks the file for changes.
 
     Args:
-        path: of a file whose name ends in ``.toml`` or ``.json``. It need not be there yet.
-        interval_s: seconds between two looks at it, above 0.
+        path: of a file whose name ends in ``.toml`` or ``.json``. It may be created later.
+        interval_s: seconds between two checks, above 0.
 
     Attributes:
-        problem: what is wrong with the file, with its line; empty when nothing is. What was read before still holds.
+        problem: what is wrong with the file, with its line; empty when nothing is. Meanwhile the last valid content is
+            used.
     """
 
     def __init__(self, path: str | os.PathLike[str], *, interval_s: float = 1.0) -> None:
         self._path = os.fspath(path)
         if not self._path.lower().endswith(SUFFIXES):
-            raise ValueError(f"{self._path!r} is neither a .toml nor a .json file: name it so")
+            raise ValueError(f"{self._path!r} does not end in .toml or .json: rename the file")
         if not interval_s > 0:
             raise ValueError(f"interval_s={interval_s!r} must be above 0")
         self._interval_s = interval_s
-        self._board = Board(first=self._begin, last=self._end)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._task: asyncio.Task[None] | None = None
         self._listing: Listing | None = None
         self._seen: _State | None = None
@@ -61,7 +62,7 @@ class FileRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> FileRegistry:
-        """Read ``file:///etc/shop/services.toml?interval_s=1``. Raises ValueError that names the URL and the mend."""
+        """Read ``file:///etc/shop/services.toml?interval_s=1``. Raises ValueError that names the URL and the fix."""
         parts = urlsplit(url)
         if parts.netloc or not parts.path.startswith("/"):
             raise ValueError(
@@ -78,84 +79,84 @@ class FileRegistry:
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """Refuse: entering raises RpcError FAILED_PRECONDITION."""
-        return Refused(
+        return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered: add it to {self._path} under "
             f'"{registration.service}", or use a registry that servers can register at, such as zeroconf://'
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """What the file lists for a service, as `Registry.watch` has it."""
-        return self._board.watch(service)
+        """See `Registry.watch`."""
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """The services listed in the file. Raises RpcError UNAVAILABLE, or UNIMPLEMENTED where some have no name."""
+        """The services in the file. Raises RpcError UNAVAILABLE, or UNIMPLEMENTED if it has a list for any service."""
         if self._task is None or self._listing is None:
             self._taken = None
-            await self._look()
+            await self._read_file()
         if self._listing is None:
             raise RpcError(Code.UNAVAILABLE, self.problem)
         return named(self._listing)
 
     async def close(self) -> None:
-        """End the watches, and look at the file no more. May be called again."""
-        self._board.close()
+        """End the watches and stop reading the file. May be called again."""
+        self._hub.close()
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
 
-    # ------------------------------------------------------------------------------------------- looking
+    # ------------------------------------------------------------------------------------------- reading
 
-    def _begin(self, service: str) -> None:
+    def _first_watcher(self, service: str) -> None:
         if self._task is None:
             self._task = asyncio.create_task(self._follow(), name=f"follow {self._path}")
         elif self._listing is not None:
-            self._board.publish(service, self._listing.registrations(service))
+            self._hub.publish(service, self._listing.registrations(service))
 
-    def _end(self, service: str) -> None:
-        self._board.forget(service)
-        if self._task is not None and not self._board.watched():
+    def _last_watcher(self, service: str) -> None:
+        self._hub.forget(service)
+        if self._task is not None and not self._hub.watched():
             self._task.cancel()
             self._task = None
 
     async def _follow(self) -> None:
-        self._taken = None  # whatever happened to it while nobody looked
+        self._taken = None  # it may have changed while nobody watched
         while True:
-            await self._look()
+            await self._read_file()
             if self._listing is not None:
-                for service in self._board.watched():
-                    self._board.publish(service, self._listing.registrations(service))
+                for service in self._hub.watched():
+                    self._hub.publish(service, self._listing.registrations(service))
             await asyncio.sleep(self._interval_s)
 
-    async def _look(self) -> None:
-        """Take what is new in the file, or say what is wrong with it."""
+    async def _read_file(self) -> None:
+        """Read the file if it has changed, and set `problem`."""
         loop = asyncio.get_running_loop()
         try:
-            # In a thread: a file on a network's disk may keep its readers waiting, and a large one takes its time.
-            found = await loop.run_in_executor(None, _look_at, self._path, self._taken, self._seen)
+            # In a thread: a network file system or a large file may take long.
+            found = await loop.run_in_executor(None, _check_file, self._path, self._taken, self._seen)
         except FileNotFoundError:
-            self._say(f"{self._path} does not exist")
+            self._set_problem(f"{self._path} does not exist")
             return
         except OSError as error:
-            self._say(f"{self._path} cannot be read: {error.strerror or error}")
+            self._set_problem(f"{self._path} cannot be read: {error.strerror or error}")
             return
         self._seen = found.state
         if found.read:
             self._taken = found.state
             self._listing = found.listing or self._listing
             self._fault = found.fault
-        self._say(self._fault)
+        self._set_problem(self._fault)
 
-    def _say(self, problem: str) -> None:
-        # who asks once, without a watch, is told it by the error
+    def _set_problem(self, problem: str) -> None:
+        # `services` without a watch raises the problem instead of logging it
         if problem and problem != self.problem and (self._task is not None or self._listing is not None):
-            log.warning("%s%s", problem, "; what it said before still holds" if self._listing else "")
+            log.warning("%s%s", problem, "; its last valid content is still used" if self._listing else "")
         self.problem = problem
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Found:
-    """What one look at the file gave; `fault` says why there is no listing."""
+class _FileCheck:
+    """The result of one check of the file; `fault` says why there is no listing."""
 
     state: _State
     read: bool = False
@@ -163,8 +164,8 @@ class _Found:
     fault: str = ""
 
 
-def _look_at(path: str, taken: _State | None, seen: _State | None) -> _Found:
-    """Read a file, and take it unless it is the one that was taken, or is still being written. Raises OSError."""
+def _check_file(path: str, taken: _State | None, seen: _State | None) -> _FileCheck:
+    """Read a file and parse it, unless it is unchanged or still being written. Raises OSError."""
     if not stat.S_ISREG(os.stat(path).st_mode):
         raise OSError(errno.EINVAL, "it is not a file")
     with open(path, "rb") as file:
@@ -176,12 +177,12 @@ def _look_at(path: str, taken: _State | None, seen: _State | None) -> _Found:
         after.st_mtime_ns,
         after.st_ctime_ns,
     ):
-        return _Found((after.st_ino, b""))
+        return _FileCheck((after.st_ino, b""))
     state = (after.st_ino, hashlib.blake2b(data, digest_size=16).digest())
     put_in_place = taken is None or state[0] != taken[0]
     if state == taken or not (put_in_place or state == seen):
-        return _Found(state)
+        return _FileCheck(state)
     try:
-        return _Found(state, read=True, listing=_parse(path, data))
+        return _FileCheck(state, read=True, listing=_parse(path, data))
     except ListingFileError as error:
-        return _Found(state, read=True, fault=str(error))
+        return _FileCheck(state, read=True, fault=str(error))

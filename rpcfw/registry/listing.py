@@ -1,7 +1,7 @@
-"""Who offers what, as a person writes it down: a list of URLs for each service, or one list for all of them.
+"""The endpoints of services as people write them down: a list of URLs for each service, or one list for all.
 
-Checks and turns it into registrations; where it is written is not its business. What stands in code or in a file of
-this host is trusted, so labels that name certificates are kept.
+Validates the lists and makes registrations of them; reading files is `file`'s part. The lists come from code or from a
+file of this host and are trusted, so labels that name certificates are kept.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from rpcfw.errors import CopiedError
 from rpcfw.registry.registration import Registration
 
 ANY = "*"
-"""In the place of a service's name: all that have no list of their own."""
+"""Stands for all services that have no list of their own."""
 MAX_LISTED = 4096
-"""The most endpoints of one service."""
+"""The largest number of endpoints of one service."""
 ENTRY_MEMBERS = ("version", "endpoints")
-"""What the table of a service may have."""
+"""The keys that the table of a service may have."""
 
 
 class ListingError(CopiedError, ValueError):
-    """What is listed cannot be used. The message names service, value and mend.
+    """A list cannot be used. The message names the service, the value and the fix.
 
     Attributes:
-        service: in whose list it stands.
-        value: what is wrong, as written; empty when it is the list as a whole.
+        service: the service whose list it is.
+        value: the wrong value, as written; empty when the whole list is wrong.
     """
 
     def __init__(self, service: str, message: str, value: object = "") -> None:
@@ -36,10 +36,11 @@ class ListingError(CopiedError, ValueError):
 
 
 class Listing:
-    """The endpoints of each service. Never changed: a new text makes a new one. Raises ListingError.
+    """The endpoints of each service. Immutable. Raises ListingError.
 
     Args:
-        services: name of a service, or `ANY`, to URLs; or to a table of ``endpoints`` and the service's ``version``.
+        services: maps the name of a service, or `ANY`, to URLs, or to a table with ``endpoints`` and the service's
+            ``version``.
     """
 
     def __init__(self, services: Mapping[str, object]) -> None:
@@ -55,17 +56,17 @@ class Listing:
             self._of[service] = version, _endpoints(service, urls)
 
     def registrations(self, service: str) -> frozenset[Registration]:
-        """All of one service; none when it is not listed."""
+        """The registrations of a service; none when it is not listed."""
         version, endpoints = self._of.get(service) or self._of.get(ANY) or ("", ())
         return frozenset(Registration(service, endpoint, version) for endpoint in endpoints)
 
     def services(self) -> frozenset[str]:
-        """The names of those that have endpoints, without `ANY`."""
+        """The names of the services that have endpoints, without `ANY`."""
         return frozenset(service for service, (_, endpoints) in self._of.items() if endpoints) - {ANY}
 
     @property
     def names_all(self) -> bool:
-        """Whether `services` says all: nothing is listed under `ANY`."""
+        """Whether `services` is complete: nothing is listed under `ANY`."""
         return ANY not in self._of
 
 

@@ -1,7 +1,7 @@
-"""What a file that lists servers says, TOML or JSON by its name, and its mistakes with the line and how to fix them.
+"""Reads a file that lists servers, TOML or JSON by its name. Errors name the line and how to fix it.
 
-People write these files, so names and URLs may have spaces around them, and a name that lacks its quotes is told with
-the line to write. When the file is read, and how often, is in `rpcfw.registry.file`.
+People write these files, so spaces around names and URLs are ignored, and the error for a name without quotes shows the
+corrected line. `rpcfw.registry.file` decides when to read.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rpcfw.text_input import TextError, hint_at, json_of, text_of
 MAX_FILE_BYTES = 1 << 20
 """The largest file that is read."""
 FORMAT = 1
-"""A file may say its format; one that does not is understood as well."""
+"""The newest format that is read. The number in the file is optional."""
 SUFFIXES = (".toml", ".json")
 _LONGEST_SAMPLE = 200
 
@@ -29,7 +29,7 @@ class ListingFileError(Exception):
 
 
 def read_listing(path: str, data: bytes) -> Listing:
-    """What the file at this path lists. Raises ListingFileError."""
+    """Parse the content of the file at this path. Raises ListingFileError."""
     if len(data) > MAX_FILE_BYTES:
         raise ListingFileError(f"{path} is larger than {MAX_FILE_BYTES:,} bytes")
     try:
@@ -83,11 +83,11 @@ def _toml_of(text: str) -> Any:
         hint = hint_at(text, at) or _unquoted(lines[number - 1])
         raise TextError(message + hint, number) from None
     except RecursionError:
-        raise TextError("too many values inside each other") from None
+        raise TextError("values are nested too deeply") from None
 
 
 def _unquoted(line: str) -> str:
-    """What to write in place of a name that only quotes make one, such as ``*``; empty for other mistakes."""
+    """The corrected line for a key that needs quotes, such as ``*``; empty for other errors."""
     found = re.match(r"""\s*([^\s"'=\[\]#]+)\s*=\s*(.*)""", line)
     if found is None or re.fullmatch(r"[\w.-]+", found[1], re.ASCII):
         return ""
@@ -95,7 +95,7 @@ def _unquoted(line: str) -> str:
 
 
 def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
-    """Raise ListingFileError for tables inside each other, which is what TOML makes of dots outside quotes."""
+    """Raise ListingFileError for nested tables, which is how TOML reads a name with dots and without quotes."""
     parts = [name]
     while isinstance(value, Mapping) and value:
         key = next(iter(value))
@@ -113,13 +113,13 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
     else:
         written = f"[services.{whole}]" if isinstance(value, Mapping) else f"{whole} = {sample}"
     raise ListingFileError(
-        f"{path}, line {_line(text, *parts)}: {'.'.join(parts)} is read as tables inside each other; "
+        f"{path}, line {_line(text, *parts)}: {'.'.join(parts)} is read as nested tables; "
         f"quote the name: {written}"
     )
 
 
 def _line(text: str, *words: str) -> int:
-    """The line in which these stand, each after the one before; as far as they are found."""
+    """The line of the last of these words, each searched for after the one before; words not found are skipped."""
     at = 0
     for word in words:
         found = re.compile(rf"(?<!\w){re.escape(word)}(?!\w)").search(text, at)

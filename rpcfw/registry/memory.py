@@ -1,8 +1,8 @@
 """A registry in memory: any number of `MemoryRegistry` objects that share one `MemoryStore`.
 
-For tests, simulated clusters and servers within one process; nothing here does I/O. It keeps all that a registry over a
-network keeps, leases and outages included, so that what works with it works with those. After etcd's leases, renewed at
-a third of their length.
+For tests, simulated clusters and servers within one process. Nothing here does I/O. It has leases and outages like a
+registry on a network, so a program behaves the same with either. A `MemoryStore` stands for the registry's server, a
+`MemoryRegistry` for one process's client of it. As in etcd, a client renews its leases at a third of their length.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from typing import NoReturn
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.snapshots import Board
+from rpcfw.registry.snapshots import SnapshotHub
 
 _RENEWALS = 3
-"""How often a lease is renewed in its length."""
+"""How often a lease is renewed before it would end."""
 
 
 class MemoryStore:
-    """What registries in memory share. One object serves one event loop, as the registries do.
+    """The registrations that several `MemoryRegistry` objects share. One object serves one event loop.
 
     Args:
-        lease_s: how long a registration outlives its server, in seconds, above 0.
+        lease_s: how long a registration remains after its server has died, in seconds, above 0.
     """
 
     def __init__(self, *, lease_s: float = 10.0) -> None:
@@ -43,144 +43,160 @@ class MemoryStore:
     # ------------------------------------------------------------------------------------------- outages
 
     def stop(self, *, forget: bool = False) -> None:
-        """Be out of reach until `start`, and with `forget` lose what is registered."""
+        """Simulate an outage until `start`. No lease ends in it. With `forget`, all registrations are lost."""
         self._stopped = "the store in memory is stopped; call its start()"
         for entry in self._entries.values():
-            entry.end_lease()
+            entry.cancel_timer()
         if forget:
             self._entries.clear()
         for registry in self._registries.values():
             registry.problem = self._stopped
 
     def start(self) -> None:
-        """Be reachable again. What is still known gets a new lease, and what was forgotten is registered again."""
+        """End the outage. Remaining registrations get a new lease, and servers register again what was lost."""
         if not self._stopped:
             return
         self._stopped = ""
         for key in self._entries:
-            self._lease(key)
+            self._start_lease(key)
         registries = [*self._registries.values()]
         for registry in registries:
             registry.problem = ""
             registry.soon(registry.renew)
-        for registry in registries:  # those that begin anew come first, so that no watcher sees the gap
+        for registry in registries:  # after the renewals, so that no watcher sees a gap
             registry.soon(registry.refresh)
 
     # ------------------------------------------------------------------------------------ for registries
 
     def join(self, registry: MemoryRegistry) -> int:
-        """Tell a registry of changes from now on; the number identifies it."""
+        """Notify a registry of changes from now on. Returns the number that `leave` takes."""
         number = self._next()
         self._registries[number] = registry
         registry.problem = self._stopped
         return number
 
     def leave(self, number: int) -> None:
-        """Tell it nothing any more."""
+        """Stop notifying a registry."""
         self._registries.pop(number, None)
 
     def put(self, registration: Registration, owner: object) -> None:
-        """Keep a registration, in place of another of its key. Raises RpcError UNAVAILABLE while stopped."""
-        if not self._hears():
+        """Store a registration, in place of any other with its key. Raises RpcError UNAVAILABLE while stopped."""
+        if not self._is_reachable():
             self._refuse()
         before = self._entries.get(registration.key)
         if before is not None:
-            before.end_lease()
+            before.cancel_timer()
         self._entries[registration.key] = _Entry(registration, owner)
-        self._lease(registration.key)
+        self._start_lease(registration.key)
         if before is None or before.registration != registration:
-            self._changed(registration.service)
+            self._notify(registration.service)
 
     def renew(self, registration: Registration, owner: object) -> None:
-        """Begin its lease anew, or register it again when the store has lost it; another's is left alone."""
-        if not self._hears():
+        """Renew a lease, or register again what was lost.
+
+        Does nothing while stopped, or when another owner has taken the key.
+        """
+        if not self._is_reachable():
             return
         entry = self._entries.get(registration.key)
         if entry is None:
             self.put(registration, owner)
         elif entry.owner is owner:
-            self._lease(registration.key)
+            self._start_lease(registration.key)
 
     def drop(self, registration: Registration, owner: object) -> None:
-        """Take it back, unless it is another's by now. While the store is stopped its lease ends it."""
+        """Remove a registration, unless another owner has taken its key.
+
+        Does nothing while stopped: the registration is then removed when its lease ends, after the outage.
+        """
         entry = self._entries.get(registration.key)
-        if entry is not None and entry.owner is owner and self._hears():
-            self._end(registration.key)
+        if entry is not None and entry.owner is owner and self._is_reachable():
+            self._remove(registration.key)
 
     def registrations(self, service: str) -> frozenset[Registration] | None:
-        """All of a service; None while stopped."""
-        if not self._hears():
+        """All registrations of a service; None while stopped."""
+        if not self._is_reachable():
             return None
         return frozenset(
             entry.registration for entry in self._entries.values() if entry.registration.service == service
         )
 
     def services(self) -> frozenset[str]:
-        """All that have a registration. Raises RpcError UNAVAILABLE while stopped."""
-        if not self._hears():
+        """All services that have a registration. Raises RpcError UNAVAILABLE while stopped."""
+        if not self._is_reachable():
             self._refuse()
         return frozenset(entry.registration.service for entry in self._entries.values())
 
-    def _hears(self) -> bool:
-        """Whether what is done now arrives: not while stopped, nor from a simulated host that has lost its power."""
+    def _is_reachable(self) -> bool:
+        """Whether a request gets through: not while stopped, and not from a simulated host that has lost its power."""
         host = getattr(asyncio.get_running_loop(), "host", None)
         return not self._stopped and not getattr(host, "dead", False)
 
     def _refuse(self) -> NoReturn:
         raise RpcError(Code.UNAVAILABLE, self._stopped or "this host has no power")
 
-    def _lease(self, key: str) -> None:
+    def _start_lease(self, key: str) -> None:
+        """Give an entry a whole lease, in place of what is left of the last one."""
         entry = self._entries[key]
-        entry.end_lease()
-        # In a context of its own: under simulation it then belongs to no host, and outlives them all.
+        entry.cancel_timer()
+        # In an empty context: in a simulation the timer then belongs to no host and survives their crashes.
         loop = asyncio.get_running_loop()
-        entry.timer = contextvars.Context().run(loop.call_later, self.lease_s, self._end, key)
+        entry.timer = contextvars.Context().run(loop.call_later, self.lease_s, self._remove, key)
 
-    def _end(self, key: str) -> None:
+    def _remove(self, key: str) -> None:
         entry = self._entries.pop(key)
-        entry.end_lease()
-        self._changed(entry.registration.service)
+        entry.cancel_timer()
+        self._notify(entry.registration.service)
 
-    def _changed(self, service: str) -> None:
+    def _notify(self, service: str) -> None:
         for registry in [*self._registries.values()]:
             registry.refresh(service)
 
 
 @dataclasses.dataclass(slots=True)
 class _Entry:
+    """A registration in the store.
+
+    Attributes:
+        registration: what was registered.
+        owner: made anew by each `MemoryRegistry.register`. A server that has been replaced under its key thus neither
+            renews nor removes the entry of its successor.
+        timer: removes the entry when its lease ends; None during an outage.
+    """
+
     registration: Registration
     owner: object
     timer: asyncio.Handle | None = None
 
-    def end_lease(self) -> None:
+    def cancel_timer(self) -> None:
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None
 
 
 class MemoryRegistry:
-    """One process's view of a `MemoryStore`; without one it has a store of its own.
+    """A registry in a `MemoryStore`, like one process's connection to it. Without a store it makes its own.
 
     Attributes:
-        store: what it shares with others.
-        problem: why the store cannot be reached; empty when it can.
+        store: the store, which other registries may share.
+        problem: why the store cannot be reached; empty while it can.
     """
 
     def __init__(self, store: MemoryStore | None = None) -> None:
         self.store = store or MemoryStore()
         self.problem = ""
-        self._board = Board(first=self._show, last=self._forget)
+        self._hub = SnapshotHub(first=self._publish, last=self._forget)
         self._held: dict[str, tuple[Registration, object]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._context: contextvars.Context | None = None
+        self._context: contextvars.Context | None = None  # tells a simulation which host this belongs to
         self._number = self.store.join(self)
 
     @contextlib.asynccontextmanager
     async def register(self, registration: Registration) -> AsyncIterator[None]:
-        """Offer a service while the block runs. Raises RpcError UNAVAILABLE at once while the store is stopped."""
-        if self._board.closed:
+        """See `Registry.register`. Raises RpcError UNAVAILABLE at once while the store is stopped."""
+        if self._hub.closed:
             raise RpcError(Code.FAILED_PRECONDITION, "this registry is closed; make another one")
-        self._belong_here()
+        self._remember_context()
         owner = object()
         self.store.put(registration, owner)
         self._held[registration.key] = registration, owner
@@ -196,16 +212,16 @@ class MemoryRegistry:
                 self._stop_timer()
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """All registrations of a service, as `Registry.watch` has it."""
-        return self._board.watch(service)
+        """See `Registry.watch`."""
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """The names of all services that are offered now. Raises RpcError UNAVAILABLE."""
+        """See `Registry.services`. Raises RpcError UNAVAILABLE."""
         return self.store.services()
 
     async def close(self) -> None:
-        """Take back what it has registered, and end its watches. May be called again."""
-        self._board.close()
+        """Remove what was registered here, and end the watches. May be called again."""
+        self._hub.close()
         self._stop_timer()
         for registration, owner in self._held.values():
             self.store.drop(registration, owner)
@@ -215,38 +231,38 @@ class MemoryRegistry:
     # -------------------------------------------------------------------------------------- for the store
 
     def soon(self, function: Callable[[], None]) -> None:
-        """Call a function in the next turn, as code of the host that uses this registry."""
+        """Call a function in the loop's next iteration; in a simulation, on the host that uses this registry."""
         asyncio.get_running_loop().call_soon(function, context=self._context)
 
     def renew(self) -> None:
-        """Renew what is registered here, or register it again."""
+        """Renew what is registered here, or register it again if it was lost."""
         for registration, owner in self._held.values():
             self.store.renew(registration, owner)
 
     def refresh(self, service: str | None = None) -> None:
-        """Show the watchers of a service, or of all, what the store knows."""
-        for watched in self._board.watched():
+        """Publish the store's registrations of a service, or of all, to the watchers."""
+        for watched in self._hub.watched():
             if service is None or watched == service:
-                self._show(watched)
+                self._publish(watched)
 
     def _forget(self, service: str) -> None:
-        self._board.forget(service)
+        self._hub.forget(service)
 
-    def _show(self, service: str) -> None:
-        self._belong_here()
+    def _publish(self, service: str) -> None:
+        self._remember_context()
         found = self.store.registrations(service)
         if found is not None:
-            self._board.publish(service, found)
+            self._hub.publish(service, found)
 
-    def _belong_here(self) -> None:
+    def _remember_context(self) -> None:
         if self._context is None:
             self._context = contextvars.copy_context()
 
     def _set_timer(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self.store.lease_s / _RENEWALS, self._on_time)
+        self._timer = loop.call_later(self.store.lease_s / _RENEWALS, self._on_timer)
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         self._set_timer()
         self.renew()
 

@@ -1,8 +1,8 @@
-"""From a URL to a registry: which scheme is whose, and where its code is. Nothing is imported before it is asked for.
+"""Opens a registry by its URL. The module of a kind of registry is imported when its scheme is first used.
 
 Another distribution adds a scheme by an entry point in the group ``rpcfw.registries``: its name is the scheme, its
-object a callable that takes the URL and returns a registry. What is built in comes first, and an endpoint's scheme
-stays one, so that no installed package can take their place.
+object a callable that takes the URL and returns a registry. No entry point can replace a built-in scheme or that of an
+endpoint.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
 def open_registry(
     registry: str | Registry, *, openers: Mapping[str, Opener] = MappingProxyType({})
 ) -> Registry:
-    """A registry from its URL; one that is an object already is returned as it is.
+    """Open a registry by its URL. An object is returned as it is.
 
     Args:
         registry: such as ``zeroconf://``, ``etcd://10.0.0.5:2379``, ``file:///etc/shop/services.toml``.
-        openers: further schemes, and what opens their URLs; they come before all others.
+        openers: further schemes, each with the function that opens its URLs; they take precedence over all others.
 
     Raises:
-        ValueError: no registry has this scheme, or its URL is wrong; the message says what is known.
-        ImportError: its optional library is not installed; the message says how to. Or what another distribution
-            brings cannot be loaded; the message names its entry point.
+        ValueError: no registry has this scheme, or the URL is wrong; the message lists the known schemes.
+        ImportError: an optional library is not installed; the message has the command. Or an entry point of another
+            distribution cannot be loaded; the message names it.
     """
     if not isinstance(registry, str):
         return registry
@@ -73,7 +73,7 @@ def open_registry(
 
 
 def is_registry_url(text: object, *, openers: Mapping[str, Opener] = MappingProxyType({})) -> bool:
-    """Whether `open_registry` knows this URL's scheme. False for the URL of an endpoint, and for what is no URL."""
+    """Whether `open_registry` knows this URL's scheme. False for the URL of an endpoint, and for any other text."""
     if not isinstance(text, str) or "://" not in text:
         return False
     scheme = _scheme(text)
@@ -83,13 +83,13 @@ def is_registry_url(text: object, *, openers: Mapping[str, Opener] = MappingProx
 
 
 def registry_schemes(*, openers: Mapping[str, Opener] = MappingProxyType({})) -> list[str]:
-    """All schemes that `open_registry` knows, in order."""
+    """All schemes that `open_registry` knows, sorted."""
     installed = {entry.name for entry in _entry_points()} - set(SCHEMES)
     return sorted({*openers, *BUILT_IN, *installed})
 
 
 def near_scheme(url: str, schemes: Sequence[str]) -> str:
-    """The scheme that a URL was probably meant to have; empty where none is like it."""
+    """The known scheme that is closest to a URL's, for "did you mean"; empty when none is close."""
     import difflib
 
     return next(iter(difflib.get_close_matches(_scheme(url), schemes, n=1)), "")
@@ -116,33 +116,33 @@ def _installed(scheme: str) -> Opener | None:
 
 
 def _loaded(entry: EntryPoint) -> Opener:
-    """What an entry point leads to, whose faults name it: they are not ours, nor the URL's."""
+    """Load an entry point. Its errors name it, so that nobody looks for the bug in rpcfw or in the URL."""
     brought_by = f" of {entry.dist.name}" if entry.dist is not None else ""
     named = f"{entry.name}:// is opened by {entry.value!r}, an entry point{brought_by} in {GROUP}"
     try:
         load: Opener = entry.load()
     except Exception as error:
-        raise ImportError(f"{named}, which cannot be loaded: {_told(error)}") from error
+        raise ImportError(f"{named}, which cannot be loaded: {_reason(error)}") from error
 
     def opener(url: str) -> Registry:
         try:
             return load(url)
         except ValueError:
-            raise  # about the URL, as `Opener` has it
+            raise  # it is about the URL; see `Opener`
         except ImportError as error:
-            raise ImportError(f"{named}, which lacks something: {_told(error)}", name=error.name) from error
+            raise ImportError(f"{named}, which lacks something: {_reason(error)}", name=error.name) from error
         except Exception as error:
-            raise ValueError(f"{named}, which failed: {_told(error)}") from error
+            raise ValueError(f"{named}, which failed: {_reason(error)}") from error
 
     return opener
 
 
-def _told(error: Exception) -> str:
+def _reason(error: Exception) -> str:
     said = str(error)
     return said if said and isinstance(error, ImportError) else f"{type(error).__name__}: {said}".rstrip(": ")
 
 
 def _entry_points() -> EntryPoints:
-    from importlib.metadata import entry_points  # some 10 ms, for those alone who need it
+    from importlib.metadata import entry_points  # takes 10 ms, so only when needed
 
     return entry_points(group=GROUP)

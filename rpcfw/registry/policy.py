@@ -1,4 +1,4 @@
-"""What a registry is: servers tell it what they offer, clients watch it. Every kind has this one small interface."""
+"""The interface of every registry: servers register their services in it, and clients watch them."""
 
 from __future__ import annotations
 
@@ -10,40 +10,39 @@ from rpcfw.registry.registration import Registration
 
 
 class Registry(Protocol):
-    """Keeps who offers what. One object serves one event loop; nothing is opened before its first use.
+    """Knows which servers offer which services. One object serves one event loop; its first use opens connections.
 
-    A registry that cannot be reached costs nothing: what was known stays known, and what was registered is registered
-    again when it is back. Only closing it ends a watch or a registration that goes on.
+    While a registry cannot be reached, watchers keep what they know, and registrations are made again as soon as it
+    can. Only `close` ends a watch or a registration that is in progress.
     """
 
     @property
     def problem(self) -> str:
-        """Why the registry cannot be reached at present, a sentence; empty when all is well."""
+        """Why the registry cannot be reached, as a sentence; empty while it can."""
         ...
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Offer a service while the block runs.
+        """Register a service while the block runs.
 
-        Entering returns once the registration is known to the registry, or raises RpcError UNAVAILABLE when that cannot
-        be had within the registry's own timeout. From then on it is kept: leases are renewed, and it is made again
-        after the registry was away. Leaving takes it back, and never raises for a registry that is away: the lease
-        ends by itself then.
+        Entering returns once the registry has the registration, or raises RpcError UNAVAILABLE after the registry's own
+        timeout. While the block runs, the lease is renewed, and the registration is made again after an outage. Leaving
+        removes it, and does not raise when the registry cannot be reached: its lease then expires.
         """
         ...
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """All registrations of a service: at once as soon as they are known, and again after each change.
+        """All registrations of a service, as soon as they are known and again after each change.
 
-        Each item is a full snapshot; several changes may come as one. An item is never repeated unchanged. It does not
-        end, and does not raise while the registry is away. Close it with ``aclose``, or cancel the task
-        that waits in it.
+        Each item is a full snapshot, which differs from the one before; several changes may come as one. The iterator
+        does not end, and does not raise while the registry cannot be reached. Close it with ``aclose``, or cancel the
+        task that waits in it.
         """
         ...
 
     async def services(self) -> frozenset[str]:
-        """The names of all services that are offered now. Raises RpcError UNAVAILABLE or UNIMPLEMENTED."""
+        """The names of all registered services. Raises RpcError UNAVAILABLE or UNIMPLEMENTED."""
         ...
 
     async def close(self) -> None:
-        """Give up connections and watches. May be called again."""
+        """Close the connections and end the watches. May be called again."""
         ...

@@ -1,7 +1,9 @@
-"""The registry in Redis: `RedisRegistry`, which joins leases, a follower per service, the channel of changes, a board.
+"""`RedisRegistry`, a registry in Redis.
 
-How registrations stand there is told in ``redis_scripts``. Needs ``pip install 'rpcfw[redis]'``, which is imported when
-a registry is made and not before. Redis Cluster is not supported: a script uses keys of several slots.
+It joins a `redis_store`, which registers, a `redis_watch` for each watched service, the channel on which changes are
+published, and a hub for the watchers. `redis_scripts` has the format of the keys. Needs ``pip install 'rpcfw[redis]'``,
+whose modules are imported when the first registry is made. Redis Cluster is not supported, since a script uses keys of
+several slots.
 """
 
 from __future__ import annotations
@@ -14,46 +16,54 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode, urlunsplit
 
-from rpcfw.chance import new_rng
 from rpcfw.endpoint import without_password
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry.link import TLS_OPTIONS, tls_context
+from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Away, Pauses, Problems, end_all, seconds, split_options
-from rpcfw.registry.snapshots import Board
-from rpcfw.registry.upkeep import Upkeep
+from rpcfw.registry.remote import (
+    LEASE_S,
+    TIMEOUT_S,
+    Backoff,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.store_connection import TLS_OPTIONS, tls_context
+from rpcfw.rng import new_rng
 
 if TYPE_CHECKING:
-    from rpcfw.registry.redis_store import Server
-    from rpcfw.registry.redis_watch import Follower
+    from rpcfw.registry.redis_store import RedisServer
+    from rpcfw.registry.redis_watch import RedisFollower
 
 log = logging.getLogger("rpcfw.registry")
 
-LEASE_S = 10.0
-TIMEOUT_S = 5.0
 _TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"), strict=True))
-"""Options of TLS, and what redis-py calls them."""
+"""Options for TLS, with redis-py's names for them."""
 _SENTINEL = ("sentinel", "sentinel_user", "sentinel_password")
 _OPTIONS = frozenset({"lease_s", "timeout_s", "prefix", *_TLS, *_SENTINEL})
 
 
 class RedisRegistry:
-    """Keeps who offers what in Redis 5 or later.
+    """Keeps registrations in Redis 5 or later.
 
     Attributes:
-        problem: why Redis cannot be reached at present, or what it forbids, a sentence; empty when all is well.
+        problem: why Redis cannot be reached, or which permission is missing, as a sentence; empty while everything
+            works.
 
     Args:
-        url: as redis-py has it: ``redis://user:password@host:port/0``, or ``rediss://`` for TLS. With the option
-            ``sentinel=NAME`` its hosts are Sentinels, which know where the primary of that name is;
-            ``sentinel_user`` and ``sentinel_password`` are for them.
-        prefix: what all keys begin with.
-        lease_s: after so long without a sign of life a registration goes.
+        url: in redis-py's form: ``redis://user:password@host:port/0``, or ``rediss://`` for TLS. With the option
+            ``sentinel=NAME`` the hosts are Sentinels, which know the address of the primary NAME; ``sentinel_user`` and
+            ``sentinel_password`` are the login for them.
+        prefix: the beginning of all keys.
+        lease_s: a registration is removed this long after its server has died.
         timeout_s: how long `register` and `services` wait for an answer.
 
     Raises:
-        ValueError: at a URL or time that cannot be used.
-        ImportError: without redis-py.
+        ValueError: a URL or time cannot be used.
+        ImportError: redis-py is not installed.
     """
 
     def __init__(
@@ -64,12 +74,12 @@ class RedisRegistry:
         self._lease_s = lease_s
         self._timeout_s = timeout_s
         self._server = _server(url, self._prefix, timeout_s)
-        self._board = Board(first=self._first, last=self._last)
-        self._problems = Problems(self._told)
-        self._followers: dict[str, tuple[Follower, asyncio.Task[None]]] = {}
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(self._set_problem)
+        self._followers: dict[str, tuple[RedisFollower, asyncio.Task[None]]] = {}
         self._listening: asyncio.Task[None] | None = None
         self._ending: set[asyncio.Task[None]] = set()
-        self._upkeep: Upkeep | None = None
+        self._lease_keeper: LeaseKeeper | None = None
 
     @classmethod
     def from_url(cls, url: str) -> RedisRegistry:
@@ -86,15 +96,12 @@ class RedisRegistry:
         if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
             raise ValueError(f"{shown!r}: {tls[0]} is for TLS: write rediss://")
         if scheme == "rediss":
-            tls_context(
-                url, options
-            )  # redis-py reads the files when it connects, and names none that it cannot read
+            # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
+            tls_context(url, options)
         if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
-            raise ValueError(
-                f"{shown!r}: {orphans[0]} is for Sentinels: say with sentinel=NAME which primary"
-            )
+            raise ValueError(f"{shown!r}: {orphans[0]} is for Sentinels: name the primary with sentinel=NAME")
         if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:
-            raise ValueError(f"{shown!r}: several hosts are Sentinels: say with sentinel=NAME which primary")
+            raise ValueError(f"{shown!r}: several hosts are Sentinels: name the primary with sentinel=NAME")
         query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
         return cls(
             urlunsplit((scheme, parts.netloc or "127.0.0.1", parts.path, urlencode(query), "")),
@@ -105,41 +112,41 @@ class RedisRegistry:
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """See `Registry.register`."""
-        if self._upkeep is None:
-            from rpcfw.registry.redis_store import Leases
+        if self._lease_keeper is None:
+            from rpcfw.registry.redis_store import RedisLeaseStore
 
             rng = new_rng()
-            self._upkeep = Upkeep(
-                Leases(
+            self._lease_keeper = LeaseKeeper(
+                RedisLeaseStore(
                     self._server,
                     self._prefix,
                     self._lease_s,
                     rng,
-                    report=lambda problem: self._problems.report("telling of changes", problem),
+                    report=lambda problem: self._problems.report("publishing changes", problem),
                 ),
                 lease_s=self._lease_s,
                 timeout_s=self._timeout_s,
                 report=lambda problem: self._problems.report("registrations", problem),
                 rng=rng,
             )
-        return self._upkeep.register(registration)
+        return self._lease_keeper.register(registration)
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. Watchers of one service share what is read."""
-        return self._board.watch(service)
+        """See `Registry.watch`. Watchers of one service share one follower."""
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
         """See `Registry.services`. Raises RpcError UNAVAILABLE."""
         try:
             return await self._server.services()
-        except Away as away:
-            raise RpcError(Code.UNAVAILABLE, str(away)) from away
+        except StoreUnavailable as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from error
 
     async def close(self) -> None:
-        """See `Registry.close`. What is registered is taken back, unless Redis is away."""
-        if self._upkeep is not None:
-            await self._upkeep.close()
-        self._board.close()
+        """See `Registry.close`. Registrations are removed if Redis can be reached."""
+        if self._lease_keeper is not None:
+            await self._lease_keeper.close()
+        self._hub.close()
         tasks = [*self._ending, *(task for _, task in self._followers.values())]
         if self._listening is not None:
             tasks.append(self._listening)
@@ -150,14 +157,14 @@ class RedisRegistry:
 
     # ------------------------------------------------------------------------------------ watched services
 
-    def _first(self, service: str) -> None:
-        from rpcfw.registry.redis_watch import Follower
+    def _first_watcher(self, service: str) -> None:
+        from rpcfw.registry.redis_watch import RedisFollower
 
-        follower = Follower(
+        follower = RedisFollower(
             self._server,
             service,
             grace_s=self._lease_s,
-            publish=lambda registrations: self._board.publish(service, registrations),
+            publish=lambda registrations: self._hub.publish(service, registrations),
         )
 
         def report(problem: str) -> None:
@@ -169,15 +176,15 @@ class RedisRegistry:
         if self._listening is None:
             self._listening = asyncio.create_task(self._listen(rng), name="rpcfw changes in redis")
 
-    def _last(self, service: str) -> None:
+    def _last_watcher(self, service: str) -> None:
         if service in self._followers:
             _, task = self._followers.pop(service)
             self._end(task)
         if not self._followers and self._listening is not None:
             self._end(self._listening)
             self._listening = None
-            self._problems.report("hearing of changes", "")
-        self._board.forget(service)
+            self._problems.report("receiving changes", "")
+        self._hub.forget(service)
         self._problems.report(service, "")
 
     def _end(self, task: asyncio.Task[None]) -> None:
@@ -186,40 +193,40 @@ class RedisRegistry:
         task.add_done_callback(self._ending.discard)
 
     async def _listen(self, rng: random.Random) -> None:
-        """Pass on what servers tell. A channel that breaks delays news and loses none: followers read anyway."""
-        from rpcfw.registry.redis_errors import Forbidden
+        """Wake the follower of each changed service. Without the channel changes arrive later: followers also poll."""
+        from rpcfw.registry.redis_errors import PermissionMissing
 
-        pauses = Pauses(rng)
+        backoff = Backoff(rng)
         while True:
             try:
                 async with self._server.changes() as changes:
                     while True:
                         service = await changes.next()
-                        self._problems.report("hearing of changes", "")
-                        pauses.reset()
+                        self._problems.report("receiving changes", "")
+                        backoff.reset()
                         self._wake(service)
-            except Forbidden as forbidden:
+            except PermissionMissing as forbidden:
                 self._problems.report(
-                    "hearing of changes", f"{forbidden}; until then changes are noticed late"
+                    "receiving changes", f"{forbidden}; until then changes are noticed later"
                 )
-            except Away as away:
-                log.debug("the channel of changes broke: %s", away)
-                self._wake()  # whether the server is away is theirs to find out
-            await asyncio.sleep(pauses.next_s())
+            except StoreUnavailable as error:
+                log.debug("the subscription to changes ended: %s", error)
+                self._wake()  # they find out whether Redis can be reached
+            await asyncio.sleep(backoff.next_s())
 
     def _wake(self, service: str = "") -> None:
-        """Let the follower of a service read, or all of them."""
+        """Make the follower of a service read now, or all followers."""
         for watched, (follower, _) in self._followers.items():
             if service in ("", watched):
                 follower.wake()
 
-    def _told(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         self.problem = problem
 
 
-def _server(url: str, prefix: str, timeout_s: float) -> Server:
+def _server(url: str, prefix: str, timeout_s: float) -> RedisServer:
     try:
-        from rpcfw.registry.redis_store import Server
+        from rpcfw.registry.redis_store import RedisServer
     except ModuleNotFoundError as error:
         raise ImportError(f"a registry in redis needs {error.name}: pip install 'rpcfw[redis]'") from error
-    return Server(url, prefix=prefix, timeout_s=timeout_s)
+    return RedisServer(url, prefix=prefix, timeout_s=timeout_s)

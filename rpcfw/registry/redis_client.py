@@ -1,7 +1,8 @@
-"""redis-py's client for the URL of a registry: one server, or the primary that Sentinels name.
+"""Makes redis-py's client from the URL of a registry: for one server, or for the primary that Sentinels know.
 
-Logins, TLS and the search for the primary are redis-py's own. What is decided here holds for each of its versions: the
-server's name is verified, and no Sentinel takes the whole time of a request. Source: Redis's "Sentinel client spec".
+redis-py does the login, TLS and the search for the primary. The settings here make two things sure in each of its
+versions: the name in the server's certificate is verified, and no Sentinel uses up the time of a request. Source:
+Redis's "Sentinel client spec".
 """
 
 from __future__ import annotations
@@ -10,55 +11,56 @@ import contextlib
 import dataclasses
 from collections.abc import Sequence
 from typing import Any
-from urllib.parse import SplitResult, parse_qsl, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, urlencode
 
 from redis.asyncio import ConnectionPool, Redis, Sentinel
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
 
-from rpcfw.registry.link import host_and_port
+from rpcfw.registry.remote import split_url
+from rpcfw.registry.store_connection import host_and_port
 
 _SENTINEL_PORT = 26379
 _UNKNOWN = "primary"
-"""Stands for the host of the primary in a URL, until Sentinels say it."""
+"""Placeholder for the primary's host in a URL. redis-py replaces it by the address from the Sentinels."""
 _OF_SENTINELS = frozenset({"sentinel", "sentinel_user", "sentinel_password"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Clients:
-    """A client of the server that takes changes, and those of the Sentinels that know which one that is."""
+    """A client of the primary, and one for each Sentinel."""
 
     name: str
-    """Where the server is, for messages."""
+    """The server's address, for messages."""
     redis: Redis
     sentinels: Sequence[Redis] = ()
 
     async def close(self) -> None:
-        """Give up all connections. May be called again."""
+        """Close all connections. May be called again."""
         for client in (self.redis, *self.sentinels):
             with contextlib.suppress(RedisError, OSError):
                 await client.aclose()
 
 
 def open_clients(url: str, timeout_s: float) -> Clients:
-    """Clients for a URL as `RedisRegistry` has it. Nothing connects yet. Raises ValueError.
+    """Make the clients for a URL of `RedisRegistry`. They connect when they are first used. Raises ValueError.
 
     Args:
-        url: see there.
-        timeout_s: for a request, the search for the primary included.
+        url: see `RedisRegistry`.
+        timeout_s: timeout of a request, including the search for the primary.
     """
-    parts = urlsplit(url)
+    parts = split_url(url)
     query = dict(parse_qsl(parts.query, keep_blank_values=True))
     options: dict[str, Any] = {
-        # Times are kept by who asks: redis-py's own way, asyncio.wait_for, loses cancellations before Python 3.12.
+        # The caller has the timeout: redis-py uses asyncio.wait_for, which loses cancellations before Python 3.12.
         "socket_timeout": None,
         "socket_connect_timeout": timeout_s,
         "retry": Retry(NoBackoff(), 0),
         "decode_responses": False,
     }
     if parts.scheme == "rediss" and "ssl_cert_reqs" not in query:
-        options["ssl_check_hostname"] = True  # redis-py does it by itself from 6.0 on
+        options["ssl_check_hostname"] = True  # the default from redis-py 6.0 on
     if "sentinel" not in query:
         return Clients(parts.netloc.rpartition("@")[2], Redis.from_url(url, **options))
     return _by_sentinels(parts, query, options, timeout_s)
@@ -75,7 +77,7 @@ def _by_sentinels(
     tls = {name: value for name, value in of_primary.items() if name.startswith("ssl_")}
     if parts.scheme == "rediss":
         tls["ssl"] = True
-    # One that is silent leaves time for the others, and for the primary.
+    # So that one silent Sentinel leaves time for the others and for the primary.
     share_s = timeout_s / (len(sentinels) + 1)
     found = Sentinel(
         sentinels,

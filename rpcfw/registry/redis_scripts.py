@@ -1,10 +1,10 @@
-"""How registrations stand in Redis, and the four scripts that read and change them, each at one moment of its server.
+"""The format of registrations in Redis, and the four Lua scripts that read and change them atomically.
 
-``prefix:entries:service`` is a hash of address to ``owner json``; ``prefix:expiries:service`` a sorted set of address
-to the moment its lease ends; ``prefix:services`` a sorted set of service to the last such moment. All moments are the
-server's own TIME, in milliseconds, so that no other clock matters; and all keys expire with what they hold. Redis
-tells nobody reliably of an expiry, which is why the moments are readable: a watcher knows when to look again.
-``prefix:epoch`` is another one after all data was lost, so that a watcher can tell what left from what was lost.
+``prefix:entries:service`` is a hash from address to ``owner json``. ``prefix:expiries:service`` is a sorted set of
+addresses by the end of their leases, ``prefix:services`` one of services by the latest such end. All times are the
+server's own TIME in milliseconds, so clients' clocks do not matter, and all keys expire with their content. Redis does
+not reliably notify of an expiry, so watchers read these times to know when to read again. ``prefix:epoch`` changes when
+Redis has lost all data, so that a watcher can tell lost registrations from removed ones.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ local function tell()
   return 'OK'
 end
 """
-"""Without permission to publish the rest is done all the same: watchers read now and then anyway."""
+"""Without permission to publish, the script still does the rest, as watchers also read periodically."""
 
 PUT = f"""{_NOW}{_SETTLE}{_TELL}
 local address, owner, value = ARGV[1], ARGV[2], ARGV[2] .. ' ' .. ARGV[5]
@@ -60,10 +60,10 @@ settle()
 if not alive or before ~= value then return tell() end
 return false
 """
-"""KEYS as of `keys_of`; ARGV address, owner, service, channel, json, lease in ms, ``put`` or ``renew``.
+"""KEYS: see `keys_of`. ARGV: address, owner, service, channel, json, lease in ms, ``put`` or ``renew``.
 
-Gives OK, or why watchers could not be told; nothing when there was no change. A renewal makes what has gone again, but
-leaves alone what another process has put there since.
+Returns OK when a change was published, the error when that failed, and nothing when there was no change. A renewal
+restores a missing entry, but does not replace one of another process.
 """
 
 REMOVE = f"""{_NOW}{_SETTLE}{_TELL}
@@ -75,7 +75,7 @@ redis.call('ZREM', KEYS[2], address)
 settle()
 return tell()
 """
-"""KEYS as above; ARGV address, owner, service, channel. Takes back only what this owner has put. Gives the same."""
+"""KEYS: see `keys_of`. ARGV: address, owner, service, channel. Removes only this owner's entry. Returns as `PUT`."""
 
 READ = f"""{_NOW}
 local found = {{redis.call('GET', KEYS[4]) or ''}}
@@ -92,16 +92,16 @@ for i = 1, #rows, 2 do
 end
 return found
 """
-"""KEYS as above; ARGV the most entries, the most bytes of one. Gives the epoch; then each address, value, ms left."""
+"""KEYS: see `keys_of`. ARGV: maximum entries, maximum bytes of one. Returns the epoch, then address, value, ms left."""
 
 SERVICES = f"""{_NOW}
 return redis.call('ZRANGEBYSCORE', KEYS[1], '(' .. whole(now), '+inf', 'LIMIT', 0, ARGV[1])
 """
-"""KEYS services; ARGV the most."""
+"""KEYS: `services_of`. ARGV: maximum number of services."""
 
 
 def keys_of(prefix: str, service: str) -> tuple[str, str, str, str]:
-    """The keys of a service: entries and expiries; and those of all services: their set, and the epoch."""
+    """The keys of a service's entries and expiries, of the set of services, and of the epoch."""
     entries, expiries = f"{prefix}:entries:{service}", f"{prefix}:expiries:{service}"
     return entries, expiries, services_of(prefix), f"{prefix}:epoch"
 
@@ -112,5 +112,5 @@ def services_of(prefix: str) -> str:
 
 
 def channel_of(prefix: str) -> str:
-    """Where the names of services are told of which something has changed."""
+    """The channel on which the names of changed services are published."""
     return f"{prefix}:changes"

@@ -1,7 +1,7 @@
-"""Redis as registries use it: scripts, a stream of changes, and the `Store` of one process.
+"""The connection of a registry to Redis: scripts, the subscription to changes, and the `LeaseStore`.
 
-Whatever goes wrong is an `Away` that says where and why. Needs redis-py, whose own retries are off: when to try again
-is decided by who asks.
+Every failure is a `StoreUnavailable` whose message says where and why. Needs redis-py, whose own retries are off: the
+callers decide when to try again.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from typing import Any, cast
 from redis.exceptions import RedisError
 
 from rpcfw.registry.redis_client import open_clients
-from rpcfw.registry.redis_errors import away, forbidden, is_read_only
+from rpcfw.registry.redis_errors import forbidden, is_read_only, unavailable
 from rpcfw.registry.redis_scripts import PUT, READ, REMOVE, SERVICES, channel_of, keys_of, services_of
 from rpcfw.registry.registration import MAX_REGISTRATION_BYTES, Registration
-from rpcfw.registry.remote import Away, bytes_of
+from rpcfw.registry.remote import StoreUnavailable, bytes_of
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 MAX_SERVICES = 20_000
 SILENCE_S = 5.0
-"""After so long without a change the server is asked for a sign of life, and given as long to answer."""
+"""After this time without a change the server is pinged, and has as long again to answer."""
 _AT_ONCE = 4
-"""Requests under way at a time; each has a connection."""
+"""Maximum concurrent requests; each has a connection."""
 _OWNER_BITS = 64
-_TOLD = b"OK"
+_PUBLISHED = b"OK"
 
 
-class Server:
-    """One Redis, or the primary of several. Opened by the first request.
+class RedisServer:
+    """One Redis server, or the primary of several. The first request connects.
 
     Args:
-        url: as `RedisRegistry` has it.
-        prefix: what all keys begin with.
-        timeout_s: for one request.
+        url: see `RedisRegistry`.
+        prefix: the beginning of all keys.
+        timeout_s: timeout of one request.
     """
 
     def __init__(self, url: str, *, prefix: str, timeout_s: float) -> None:
@@ -46,7 +46,7 @@ class Server:
         self._turn = asyncio.Semaphore(_AT_ONCE)
 
     async def run(self, script: str, keys: tuple[str, ...], *arguments: str | bytes) -> Any:
-        """Run a script. Raises `Away`."""
+        """Run a script. Raises `StoreUnavailable`."""
         async with self._turn:
             with self._translated():
                 async with asyncio.timeout(self._timeout_s):
@@ -54,18 +54,18 @@ class Server:
                         return await cast(Any, self._clients.redis.eval(script, len(keys), *keys, *arguments))
                     except RedisError as error:
                         if is_read_only(error):
-                            # Another server is the primary now. New connections look its name up again.
+                            # Another server is the primary now. New connections ask the Sentinels again.
                             await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
                         raise
 
     def refusal(self, said: bytes) -> str:
-        """What a permission that a script lacked means, as a sentence."""
+        """The message for a missing permission that a script has returned."""
         return str(forbidden(self._clients.name, self._prefix, said.decode(errors="replace")))
 
     async def read(self, service: str) -> tuple[str, list[tuple[str, bytes, float]]]:
-        """The epoch, empty when nothing is kept at all; and the entries of a service. Raises `Away`.
+        """The epoch, which is empty when Redis has no registrations, and the entries of a service.
 
-        An entry is address, JSON, and the seconds left of the lease.
+        An entry is the address, the JSON, and the seconds left of the lease. Raises `StoreUnavailable`.
         """
         limit, longest = str(MAX_REGISTRATIONS + 1), str(MAX_REGISTRATION_BYTES + 100)
         epoch, *flat = await self.run(READ, keys_of(self._prefix, service), limit, longest)
@@ -76,13 +76,13 @@ class Server:
         ]
 
     async def services(self) -> frozenset[str]:
-        """The services that have registrations. Raises `Away`."""
+        """The services that have registrations. Raises `StoreUnavailable`."""
         names = await self.run(SERVICES, (services_of(self._prefix),), str(MAX_SERVICES))
         return frozenset(name.decode(errors="replace") for name in names)
 
     @contextlib.asynccontextmanager
     async def changes(self) -> AsyncIterator[Changes]:
-        """What servers tell of their registrations from now on. Raises `Away`, also inside, when it breaks."""
+        """The changes that servers publish from now on. Raises `StoreUnavailable`, also inside the block."""
         pubsub = self._clients.redis.pubsub()
         try:
             with self._translated():
@@ -94,7 +94,7 @@ class Server:
                 await cast(Any, pubsub).aclose()
 
     async def close(self) -> None:
-        """Give up all connections. May be called again."""
+        """Close all connections. May be called again."""
         await self._clients.close()
 
     @contextlib.contextmanager
@@ -102,26 +102,26 @@ class Server:
         try:
             yield
         except TimeoutError:
-            raise Away(f"redis at {self._clients.name} does not answer in time") from None
+            raise StoreUnavailable(f"redis at {self._clients.name} does not answer in time") from None
         except (RedisError, OSError) as error:
-            raise away(self._clients.name, self._prefix, error) from error
+            raise unavailable(self._clients.name, self._prefix, error) from error
 
 
 class Changes:
-    """What is told on the channel, one line after the other."""
+    """The messages on the channel of changes."""
 
     def __init__(self, pubsub: Any, name: str) -> None:
         self._pubsub = pubsub
         self._name = name
 
     async def next(self) -> str:
-        """The service of which something has changed; empty when the subscription begins. Raises `Away`."""
+        """The next service that has changed; empty when the subscription begins. Raises `StoreUnavailable`."""
         asked = False
         while True:
             message = await self._pubsub.get_message(timeout=SILENCE_S)
             if message is None:
                 if asked:
-                    raise Away(f"redis at {self._name} does not answer in time")
+                    raise StoreUnavailable(f"redis at {self._name} does not answer in time")
                 await self._pubsub.ping()
                 asked = True
                 continue
@@ -133,15 +133,15 @@ class Changes:
                 return service
 
 
-class Leases:
-    """The `Store` of one process: each registration has a lease of its own.
+class RedisLeaseStore:
+    """The `LeaseStore` for Redis. Each registration has a lease of its own.
 
-    `report` is told why watchers cannot be told of changes, and by an empty text that they can.
+    `report` is called with the reason why changes cannot be published, and with an empty text when they can.
     """
 
     def __init__(
         self,
-        server: Server,
+        server: RedisServer,
         prefix: str,
         lease_s: float,
         rng: random.Random,
@@ -155,33 +155,33 @@ class Leases:
         self._owner = f"{rng.getrandbits(_OWNER_BITS):016x}"
 
     async def put(self, registration: Registration) -> None:
-        """See `Store.put`."""
+        """See `LeaseStore.put`."""
         await self._put(registration, "put")
 
     async def renew(self, registrations: Collection[Registration]) -> tuple[str, ...]:
-        """See `Store.renew`. What the server has forgotten is made again at once, so none is ever missing."""
+        """See `LeaseStore.renew`. The script restores lost registrations itself, so none is ever reported."""
         for registration in registrations:
             await self._put(registration, "renew")
         return ()
 
     async def remove(self, registration: Registration) -> None:
-        """See `Store.remove`."""
+        """See `LeaseStore.remove`."""
         keys = keys_of(self._prefix, registration.service)
-        self._heard(await self._server.run(REMOVE, keys, *self._named(registration)))
+        self._report_publishing(await self._server.run(REMOVE, keys, *self._named(registration)))
 
     async def end(self) -> None:
-        """See `Store.end`."""
+        """See `LeaseStore.end`."""
 
     async def _put(self, registration: Registration, how: str) -> None:
         json = bytes_of(registration)
         keys = keys_of(self._prefix, registration.service)
         arguments = (*self._named(registration), json, self._lease_ms, how)
-        self._heard(await self._server.run(PUT, keys, *arguments))
+        self._report_publishing(await self._server.run(PUT, keys, *arguments))
 
-    def _heard(self, told: bytes | None) -> None:
-        """What a script says of its message to watchers; None when there was nothing to tell."""
+    def _report_publishing(self, told: bytes | None) -> None:
+        """Report whether a script could publish a change; None when there was no change."""
         if told is not None:
-            self._report("" if told == _TOLD else self._server.refusal(told))
+            self._report("" if told == _PUBLISHED else self._server.refusal(told))
 
     def _named(self, registration: Registration) -> tuple[str, str, str, str]:
         channel = channel_of(self._prefix)

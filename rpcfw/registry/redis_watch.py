@@ -1,8 +1,8 @@
-"""What Redis says of one service, followed by one task: read after each change told, and when the next lease ends.
+"""Follows the registrations of one service in Redis. It reads them after each published change and each expired lease.
 
-The reading is the truth; what is told on the channel only makes it early. When Redis has lost its data, because it was
-restarted or flushed, what was known stays known for the time of a lease, in which servers register again. So does what
-no server could renew while Redis was away, or while another primary took over.
+Published changes only make it read sooner: nothing is lost with a message. If Redis has lost its data, by a restart or
+a flush, known registrations are kept for the length of a lease, so that servers can register again. The same holds for
+leases that expired during an outage or a failover.
 """
 
 from __future__ import annotations
@@ -14,32 +14,32 @@ import math
 import random
 from collections.abc import Callable
 
-from rpcfw.registry.redis_store import Server
+from rpcfw.registry.redis_store import RedisServer
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Away, Entries, Pauses
+from rpcfw.registry.remote import Backoff, EntryReader, StoreUnavailable
 
 log = logging.getLogger("rpcfw.registry")
 
 READ_S = 10.0
-"""The longest time between two readings."""
+"""The longest time between two reads."""
 _GAP_S = 0.05
-"""The shortest: a hundred servers that start at once are read in a few goes."""
+"""The shortest time between two reads: when a hundred servers start at once, a few reads are enough."""
 _AFTER_EXPIRY_S = 0.02
 
 
-class Follower:
+class RedisFollower:
     """Follows one service and publishes each change.
 
     Args:
-        server: Redis.
-        service: whose registrations.
-        grace_s: how long registrations stay known after Redis has lost its data.
-        publish: told of all registrations after each reading.
+        server: the connection to Redis.
+        service: its name.
+        grace_s: how long registrations are kept after Redis has lost its data.
+        publish: called with all registrations after each read.
     """
 
     def __init__(
         self,
-        server: Server,
+        server: RedisServer,
         service: str,
         *,
         grace_s: float,
@@ -49,53 +49,53 @@ class Follower:
         self._service = service
         self._grace_s = grace_s
         self._publish = publish
-        self._entries = Entries("redis")
+        self._entries = EntryReader("redis")
         self._epoch = ""
         self._known: dict[str, tuple[Registration, float]] = {}
-        """Of each address its registration, and when its lease ends by what was read last."""
+        """By address: the registration, and when its lease ends according to the last read."""
         self._lost: dict[str, tuple[Registration, float]] = {}
-        """What was there before Redis lost its data, or was away for longer than its lease, and how long it counts."""
+        """Registrations from before a loss of data or a long outage, and until when they are kept."""
         self._back_at: float | None = -math.inf
-        """When Redis answered again after an outage, or None while it is away."""
-        self._news = asyncio.Event()
+        """When Redis answered again after the last outage; None during an outage."""
+        self._woken = asyncio.Event()
         self._fault = ""
 
     def wake(self) -> None:
-        """Read soon: something has changed, or may have."""
-        self._news.set()
+        """Read now: something has changed, or may have."""
+        self._woken.set()
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
-        """Follow until cancelled. `report` is told of each problem, and of its end by an empty text."""
+        """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
         loop = asyncio.get_running_loop()
-        pauses = Pauses(rng)
+        backoff = Backoff(rng)
         while True:
-            self._news.clear()
+            self._woken.clear()
             try:
                 epoch, rows = await self._server.read(self._service)
-            except Away as away:
+            except StoreUnavailable as error:
                 self._back_at = None
-                report(str(away))
-                await asyncio.sleep(pauses.next_s())
+                report(str(error))
+                await asyncio.sleep(backoff.next_s())
                 continue
-            except Exception as error:  # a fault here must not end the watch
+            except Exception as error:  # a bug here must not end the watch
                 problem = f"watching {self._service} in redis failed with {error!r}: please report this"
                 if problem != self._fault:
                     self._fault = problem
                     log.exception("watching %s in redis failed", self._service)
                 report(problem)
-                await asyncio.sleep(pauses.next_s())
+                await asyncio.sleep(backoff.next_s())
                 continue
             report("")
-            pauses.reset()
-            self._take(epoch, rows, loop.time())
+            backoff.reset()
+            self._publish_read(epoch, rows, loop.time())
             await asyncio.sleep(_GAP_S)
             ends = (end + _AFTER_EXPIRY_S for _, end in (*self._known.values(), *self._lost.values()))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(min([loop.time() + READ_S, *ends])):
-                    await self._news.wait()
+                    await self._woken.wait()
 
-    def _take(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
-        """All there is, and what was lost a short while ago."""
+    def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
+        """Publish what was read, together with recently lost registrations."""
         if self._back_at is None:
             self._back_at = now
         if self._epoch and epoch != self._epoch:

@@ -1,4 +1,4 @@
-"""What a registry that only reads does when a server wants to register: it says where to write instead."""
+"""How a read-only registry answers `register`: with an error that says where to add the server instead."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NoReturn
 from rpcfw.errors import Code, RpcError
 
 
-class Refused(AbstractAsyncContextManager[None]):
+class RefusedRegistration(AbstractAsyncContextManager[None]):
     """A registration that cannot be made. Entering raises RpcError FAILED_PRECONDITION with the message given.
 
     Attributes:
@@ -25,4 +25,4 @@ class Refused(AbstractAsyncContextManager[None]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Nothing was made."""
+        """Nothing to undo: entering always raises."""

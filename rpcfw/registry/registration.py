@@ -1,7 +1,7 @@
-"""A registration: one service that one server offers, as a registry keeps it, and its form in JSON.
+"""A registration, which says that one server offers one service, and its form in JSON.
 
-What comes out of a registry is a candidate, not a truth: it is checked and bounded here, and says nothing about whom
-to trust. Identity comes from TLS.
+Anybody with access to a registry may write to it, so registrations are validated and bounded here, and never say whom
+to trust. TLS proves who a server is.
 """
 
 from __future__ import annotations
@@ -12,30 +12,30 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.endpoint import Endpoint
+from rpcfw.endpoint import NETWORK_SCHEMES, Endpoint
 
 MAX_REGISTRATION_BYTES = 4096
-"""The longest registration taken from a registry, as JSON."""
+"""The longest registration that is accepted from a registry, as JSON."""
 MAX_LABELS = 32
 FORMAT = 1
-"""What an entry says of itself. Those without a number are of format 0, which had none."""
-_NETWORK = ("tcp", "tls", "udp")
+"""The format that entries are written in. An entry without a number has format 0."""
 _TLS_LABELS = frozenset({"ca", "cert", "key", "verify_client", "hostname"})
-"""Labels that name files of one host, or whom to trust: neither is a registry's to say."""
+"""Labels that name files of one host or whom to trust. They are neither written to a registry nor read from one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Registration:
-    """One service at one endpoint. Two are equal when all they say is, labels and weight included.
+    """One service at one endpoint. Two are equal when all their fields are, the endpoint's labels and weight included.
 
     Attributes:
         service: the service's name.
         endpoint: where it is, with its weight and labels (zone, tag).
         version: of the service.
-        instance: names this run of the server; a restart has another one.
-        started_at: when the server started, in seconds since 1970; 0 when not known. For people, not for decisions.
-        priority: the servers with the lowest number that can be reached take all calls. Only DNS has it; where servers
-            register, it is not kept.
+        instance: identifies this run of the server; it changes with a restart.
+        started_at: when the server started, in seconds since 1970; 0 when not known. It is for display: nothing is
+            decided by it.
+        priority: all calls go to the reachable servers with the lowest number. Only DNS has priorities; other
+            registries drop them.
     """
 
     service: str
@@ -47,7 +47,7 @@ class Registration:
 
     @property
     def key(self) -> str:
-        """What a registry keeps it under: one server has one entry for each service and endpoint."""
+        """The key of the entry in a registry: a server has one entry for each service and endpoint."""
         return f"{self.service}/{self.endpoint.address}"
 
     def _facts(self) -> tuple[Any, ...]:
@@ -60,7 +60,7 @@ class Registration:
         return hash(self._facts())
 
     def to_json(self) -> bytes:
-        """The form in which registries keep it. Labels that name files of this host are left out."""
+        """The form in which registries store it, without labels that name files of this host."""
         return msgspec.json.encode(
             {
                 "service": self.service,
@@ -74,7 +74,7 @@ class Registration:
 
     @classmethod
     def from_json(cls, data: bytes | str) -> Registration:
-        """Read what a registry says. Raises ValueError that says what is wrong with it."""
+        """Parse a stored registration. Raises ValueError that says what is wrong with it."""
         if len(data) > MAX_REGISTRATION_BYTES:
             raise ValueError(f"a registration of {len(data):,} bytes is over {MAX_REGISTRATION_BYTES:,}")
         try:
@@ -104,7 +104,7 @@ class _Wire(msgspec.Struct):
 
 
 def public(endpoint: Endpoint) -> Endpoint:
-    """The endpoint without labels that name files of one host or say whom to trust."""
+    """The endpoint without the labels in `_TLS_LABELS`."""
     if _TLS_LABELS.isdisjoint(endpoint.labels):
         return endpoint
     kept = {name: value for name, value in endpoint.labels.items() if name not in _TLS_LABELS}
@@ -112,11 +112,11 @@ def public(endpoint: Endpoint) -> Endpoint:
 
 
 def from_network(data: bytes | str) -> Registration:
-    """`Registration.from_json` for what anybody on a network can say: only endpoints of a network are taken.
+    """`Registration.from_json` for untrusted data: only accepts endpoints on a network.
 
-    Raises ValueError otherwise: a record must not lead a client to a socket file of its own host.
+    Raises ValueError for others: an entry must not direct clients to a socket file of their own host.
     """
     registration = Registration.from_json(data)
-    if registration.endpoint.scheme not in _NETWORK:
+    if registration.endpoint.scheme not in NETWORK_SCHEMES:
         raise ValueError(f"{registration.endpoint.address} is not an address on a network")
     return registration

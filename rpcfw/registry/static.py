@@ -1,4 +1,4 @@
-"""Endpoints that are known beforehand and never change, for one service each or for all alike."""
+"""A registry with a fixed list of endpoints, for each service or for all of them."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Any
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import ANY, Listing
-from rpcfw.registry.refusal import Refused
+from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.snapshots import Board
+from rpcfw.registry.snapshots import SnapshotHub
 
 
 class StaticRegistry:
-    """Says what it was given.
+    """Always gives the endpoints it was made with.
 
     Args:
-        endpoints: URLs that offer every service that is asked for; or a mapping from a service's name to such a list,
-            where ``"*"`` stands for those not named. Weight and labels stand in the URLs.
+        endpoints: URLs of servers that offer every service; or a mapping from a service's name to such a list, where
+            ``"*"`` stands for services not named. Weight and labels are in the URLs.
 
     Attributes:
         problem: always empty.
@@ -30,14 +30,14 @@ class StaticRegistry:
     ) -> None:
         listed: Mapping[Any, Any] = endpoints if isinstance(endpoints, Mapping) else {ANY: endpoints}
         self._listing = Listing(listed)
-        self._board = Board(first=self._show, last=self._forget)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self.problem = ""
 
     @classmethod
     def from_url(cls, url: str) -> StaticRegistry:
-        """Read ``static://10.0.0.1:7000,10.0.0.2:7000?scheme=tls&zone=a``: the query is that of each endpoint.
+        """Read ``static://10.0.0.1:7000,10.0.0.2:7000?scheme=tls&zone=a``. The query applies to each endpoint.
 
-        Raises ValueError that names the URL and the mend.
+        Raises ValueError that names the URL and the fix.
         """
         addresses, _, query = url.removeprefix("static://").partition("?")
         if not addresses or "/" in addresses:
@@ -52,32 +52,32 @@ class StaticRegistry:
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """Refuse: entering raises RpcError FAILED_PRECONDITION."""
-        return Refused(
+        return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered: this list is fixed. Add the URL where the list "
             "is made, or use a registry that servers can register at, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """What is listed for a service, once; then it waits until the registry is closed."""
-        return self._board.watch(service)
+        """Gives the registrations of a service once, then waits until the registry is closed."""
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """The services listed by name. Raises RpcError UNIMPLEMENTED where some are not."""
+        """The listed services. Raises RpcError UNIMPLEMENTED when endpoints are listed for services of any name."""
         return named(self._listing)
 
     async def close(self) -> None:
         """End the watches. May be called again."""
-        self._board.close()
+        self._hub.close()
 
-    def _forget(self, service: str) -> None:
-        self._board.forget(service)
+    def _last_watcher(self, service: str) -> None:
+        self._hub.forget(service)
 
-    def _show(self, service: str) -> None:
-        self._board.publish(service, self._listing.registrations(service))
+    def _first_watcher(self, service: str) -> None:
+        self._hub.publish(service, self._listing.registrations(service))
 
 
 def named(listing: Listing) -> frozenset[str]:
-    """The services of a listing. Raises RpcError UNIMPLEMENTED where it has endpoints for services it does not name."""
+    """The services of a listing. Raises RpcError UNIMPLEMENTED when it has endpoints for services it does not name."""
     if not listing.names_all:
         raise RpcError(
             Code.UNIMPLEMENTED, "the endpoints are listed for services of any name; ask a server for its own"

@@ -1,7 +1,8 @@
-"""The registry that is the network itself: `ZeroconfRegistry`, multicast DNS without any server. Loopback by default.
+"""`ZeroconfRegistry`: servers and clients find each other by multicast DNS, without a registry server.
 
-It joins an announcer, a table of what was heard, and a board. Nothing is said to a network unless its interface is
-named. Whoever is on that network can announce anything: what is heard are candidates, and who they are is for TLS.
+It joins an announcer, a cache of what others announce, and a hub for the watchers. By default it uses the loopback
+interface alone; a network has to be named. Anybody on that network can announce anything, so use TLS to know who a
+server is.
 """
 
 from __future__ import annotations
@@ -13,50 +14,57 @@ import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AbstractAsyncContextManager
 
-from rpcfw.chance import new_rng
 from rpcfw.errors import Code, RpcError
+from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Away, Pauses, Problems, end_all, seconds, split_options
-from rpcfw.registry.snapshots import Board
-from rpcfw.registry.upkeep import Upkeep
-from rpcfw.registry.zeroconf_announcer import HEARD_S, Announcer
-from rpcfw.registry.zeroconf_network import Network, checked, credible
-from rpcfw.registry.zeroconf_records import Said, txt_of
-from rpcfw.registry.zeroconf_table import LONGEST_TTL_S, Table
+from rpcfw.registry.remote import (
+    TIMEOUT_S,
+    Backoff,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.zeroconf_announcer import ECHO_S, Announcer
+from rpcfw.registry.zeroconf_cache import LONGEST_TTL_S, RegistrationCache
+from rpcfw.registry.zeroconf_network import MulticastNetwork, checked, credible
+from rpcfw.registry.zeroconf_records import Announcement, txt_of
+from rpcfw.rng import new_rng
 
 log = logging.getLogger("rpcfw.registry")
 
 TTL_S = 15.0
-TIMEOUT_S = 5.0
 SETTLING_S = 1.0
-"""So long after the first question it is known that nobody is there who offers what is watched."""
+"""How long after the first query a service without answers is known to have no servers."""
 _ROUND_S = 0.08
 _ROUNDS = 3
-"""All who are there have answered when a round of waiting, after so many, brings nobody new: they answer at once."""
-_ASKED_AGAIN_S = 2.0
-_ASKED_EVERY_S = 30.0
-"""Servers repeat themselves anyway; asking now and then shows whether the network still works."""
+"""Answers come at once. So when a round brings no new server, after this number of rounds, all have answered."""
+_SECOND_QUERY_S = 2.0
+_QUERY_INTERVAL_S = 30.0
+"""Servers announce themselves periodically; a query in this interval shows whether multicast works."""
 _GAP_S = 0.05
-"""The shortest time between two snapshots: a flood of changes makes few of them."""
+"""The shortest time between two snapshots, so that many changes make few snapshots."""
 _SHORTEST_WAIT_S = 0.02
 _OPTIONS = frozenset({"ttl_s", "timeout_s", "group"})
 
 
 class ZeroconfRegistry:
-    """Finds servers on this host, or on a network that is named.
+    """Registers and finds servers on this host, or on a network.
 
     Attributes:
-        problem: why multicast does not work at present, a sentence with the mend; empty when all is well.
+        problem: why multicast does not work, as a sentence with the fix; empty while it works.
 
     Args:
-        interface: an address of this host, whose network is meant, or ``all``.
-        group: servers and clients of different groups do not see each other on one network.
-        ttl_s: whole seconds after which a server that has died is forgotten, 1 to 120; it repeats itself three times
-            in that time. Heartbeats find out earlier.
-        timeout_s: how long `register` and `services` wait.
+        interface: an address of this host on the network to use, or ``all``.
+        group: servers and clients only see others of the same group.
+        ttl_s: whole seconds after which a dead server is removed, 1 to 120. A server announces itself three times in
+            that time. Heartbeats notice its death sooner.
+        timeout_s: how long `register` and `services` wait, in seconds.
 
     Raises:
-        ValueError: at an interface or time that cannot be used.
+        ValueError: an interface or time cannot be used.
     """
 
     def __init__(
@@ -76,30 +84,30 @@ class ZeroconfRegistry:
         self._group = group
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._table = Table(group, credible(interface))
-        self._network = Network(interface, self._heard, self._overrun)
-        self._board = Board(first=self._first, last=self._board_forgets)
-        self._problems = Problems(self._told)
-        self._looking: asyncio.Task[None] | None = None
+        self._cache = RegistrationCache(group, credible(interface))
+        self._network = MulticastNetwork(interface, self._received, self._overrun)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(self._set_problem)
+        self._querying: asyncio.Task[None] | None = None
         self._settled = asyncio.Event()
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self._changed: set[str] = set()
         self._publishing: asyncio.TimerHandle | None = None
         self._published_at = 0.0
         self._overrun_at = -LONGEST_TTL_S
         self._announcer: Announcer | None = None
-        self._upkeep: Upkeep | None = None
+        self._lease_keeper: LeaseKeeper | None = None
         self._closed = False
 
     @classmethod
     def from_url(cls, url: str) -> ZeroconfRegistry:
-        """Read ``zeroconf://``, which is loopback, ``zeroconf://all`` or ``zeroconf://10.0.0.5?group=test&ttl_s=15``.
+        """Read ``zeroconf://`` for loopback, ``zeroconf://all``, or ``zeroconf://10.0.0.5?group=test&ttl_s=15``.
 
         Raises ValueError that names what is wrong.
         """
         parts, options = split_options(url, "zeroconf", _OPTIONS)
         if parts.path.strip("/") or parts.port is not None or "@" in parts.netloc:
-            raise ValueError(f"{url!r} has more than an interface: write zeroconf://, or zeroconf://10.0.0.5")
+            raise ValueError(f"{url!r} may only have an interface: write zeroconf://, or zeroconf://10.0.0.5")
         return cls(
             parts.hostname or "127.0.0.1",
             group=options.get("group", ""),
@@ -108,18 +116,22 @@ class ZeroconfRegistry:
         )
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """See `Registry.register`. Returns once we have heard ourselves.
+        """See `Registry.register`. Returns once this process has received its own announcement.
 
-        A host's name is resolved here; what the network is told are addresses. Raises RpcError INVALID_ARGUMENT for
-        one that is too long for DNS.
+        A host name is resolved here and announced as addresses. Raises RpcError INVALID_ARGUMENT for a registration
+        that is too long for DNS.
         """
-        if self._upkeep is None:
+        if self._lease_keeper is None:
             rng = new_rng()
             owner = f"{rng.getrandbits(64):016x}"
             self._announcer = Announcer(
-                self._network, group=self._group, owner=owner, ttl_s=self._ttl_s, heard=self._table.heard
+                self._network,
+                group=self._group,
+                owner=owner,
+                ttl_s=self._ttl_s,
+                last_announcement=self._cache.last_announcement,
             )
-            self._upkeep = Upkeep(
+            self._lease_keeper = LeaseKeeper(
                 self._announcer,
                 lease_s=self._ttl_s,
                 timeout_s=self._timeout_s,
@@ -127,19 +139,19 @@ class ZeroconfRegistry:
                 rng=rng,
                 check=lambda checked: txt_of(checked, self._group),
             )
-        return self._upkeep.register(registration)
+        return self._lease_keeper.register(registration)
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. The first snapshot is whole: it is shown when all have had time to answer.
+        """See `Registry.watch`. The first snapshot is complete: it comes when all servers have had time to answer.
 
-        That is a quarter of a second after the first question, or `SETTLING_S` when nobody offers the service.
+        That is a quarter of a second after the first query, or `SETTLING_S` when nobody offers the service.
         """
-        return self._board.watch(service)
+        return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """See `Registry.services`. The first time it waits for answers. Raises RpcError UNAVAILABLE."""
-        self._table.expire(asyncio.get_running_loop().time())
-        self._look()
+        """See `Registry.services`. The first call waits for answers. Raises RpcError UNAVAILABLE."""
+        self._cache.expire(asyncio.get_running_loop().time())
+        self._start_queries()
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._settled.wait()
@@ -147,43 +159,43 @@ class ZeroconfRegistry:
             raise RpcError(Code.UNAVAILABLE, self.problem or "multicast DNS does not answer") from None
         if self.problem:
             raise RpcError(Code.UNAVAILABLE, self.problem)
-        return self._table.services()
+        return self._cache.services()
 
     async def close(self) -> None:
-        """See `Registry.close`. Says goodbye for what is registered."""
+        """See `Registry.close`. Announces the end of all registrations."""
         self._closed = True
-        if self._upkeep is not None:
-            await self._upkeep.close()
-        self._board.close()
+        if self._lease_keeper is not None:
+            await self._lease_keeper.close()
+        self._hub.close()
         if self._publishing is not None:
             self._publishing.cancel()
             self._publishing = None
-        looking, self._looking = self._looking, None
-        if looking is not None:
-            await end_all([looking])
+        querying, self._querying = self._querying, None
+        if querying is not None:
+            await end_all([querying])
         await self._network.close()
 
-    # ------------------------------------------------------------------------------------ what is heard
+    # ------------------------------------------------------------------------------------ receiving
 
-    def _heard(self, said: Mapping[str, Said]) -> None:
-        self._publish(self._table.hear(said, asyncio.get_running_loop().time()))
-        self._news.set()
+    def _received(self, announcements: Mapping[str, Announcement]) -> None:
+        self._publish(self._cache.update(announcements, asyncio.get_running_loop().time()))
+        self._updated.set()
         if self._announcer is not None:
             self._announcer.listen()
 
     def _overrun(self) -> None:
-        """More packets came than are read: those dropped may have been those of servers that are well."""
+        """Packets were dropped because there were too many. Healthy servers may have sent some of them."""
         now = asyncio.get_running_loop().time()
         if now - self._overrun_at >= LONGEST_TTL_S:
             log.warning("multicast DNS on %s: too many packets, some are dropped", self._network.interface)
         self._overrun_at = now
-        self._table.freeze(now + self._ttl_s)
+        self._cache.freeze(now + self._ttl_s)
         if self._announcer is not None:
             self._announcer.overrun = True
 
     def _publish(self, services: set[str]) -> None:
-        """Show watchers what has changed: at once, but not more often than every `_GAP_S`."""
-        self._changed |= services.intersection(self._board.watched())
+        """Publish changed services: at once, but at most every `_GAP_S`."""
+        self._changed |= services.intersection(self._hub.watched())
         if self._changed and self._publishing is None:
             self._publishing = asyncio.get_running_loop().call_at(self._published_at + _GAP_S, self._flush)
 
@@ -192,98 +204,100 @@ class ZeroconfRegistry:
         self._published_at = asyncio.get_running_loop().time()
         changed, self._changed = self._changed, set()
         for service in changed:
-            found = self._table.of(service)
+            found = self._cache.of(service)
             if self._settled.is_set() or (found and self.problem):
-                self._board.publish(service, found)
+                self._hub.publish(service, found)
 
-    # ------------------------------------------------------------------------------------ asking and forgetting
+    # ------------------------------------------------------------------------------------ querying and expiring
 
-    def _look(self) -> None:
-        if self._looking is None and not self._closed:
-            self._looking = asyncio.create_task(self._ask_and_forget(new_rng()), name="rpcfw multicast DNS")
+    def _start_queries(self) -> None:
+        if self._querying is None and not self._closed:
+            self._querying = asyncio.create_task(
+                self._query_and_expire(new_rng()), name="rpcfw multicast DNS"
+            )
 
-    async def _ask_and_forget(self, rng: random.Random) -> None:
-        pauses = Pauses(rng)
-        waits_s = iter((_ASKED_AGAIN_S,))
+    async def _query_and_expire(self, rng: random.Random) -> None:
+        backoff = Backoff(rng)
+        waits_s = iter((_SECOND_QUERY_S,))
         loop = asyncio.get_running_loop()
         while True:
             try:
-                await self._ask()
-            except Away as away:
-                self._problems.report("looking", str(away))
-                self._publish(set(self._board.watched()))
-                self._table.freeze(loop.time() + self._ttl_s)
-                await asyncio.sleep(pauses.next_s())
+                await self._query()
+            except StoreUnavailable as error:
+                self._problems.report("finding servers", str(error))
+                self._publish(set(self._hub.watched()))
+                self._cache.freeze(loop.time() + self._ttl_s)
+                await asyncio.sleep(backoff.next_s())
                 continue
-            pauses.reset()
-            self._problems.report("looking", "")
+            backoff.reset()
+            self._problems.report("finding servers", "")
             if not self._settled.is_set():
                 await self._settle()
-            await self._forget_until(loop.time() + next(waits_s, _ASKED_EVERY_S * rng.uniform(0.8, 1.0)))
+            await self._expire_until(loop.time() + next(waits_s, _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)))
 
     async def _settle(self) -> None:
-        """Wait until all who are there have answered. Ask again at growing distances, for packets get lost."""
+        """Wait until all servers have answered. Query again at growing intervals, as packets get lost."""
         loop = asyncio.get_running_loop()
         until = loop.time() + SETTLING_S
         waited = 0
         while loop.time() < until:
-            known = len(self._table)
-            await self._forget_until(min(loop.time() + _ROUND_S, until))
+            known = len(self._cache)
+            await self._expire_until(min(loop.time() + _ROUND_S, until))
             waited += 1
-            found = len(self._table) and all(map(self._table.of, self._board.watched()))
-            if waited >= _ROUNDS and found and len(self._table) == known:
+            found = len(self._cache) and all(map(self._cache.of, self._hub.watched()))
+            if waited >= _ROUNDS and found and len(self._cache) == known:
                 break
             if not waited & (waited - 1):
-                self._ask_at_once()
+                self._query_directly()
         self._settled.set()
-        self._publish(set(self._board.watched()))
+        self._publish(set(self._hub.watched()))
 
-    async def _ask(self) -> None:
-        """Ask who is there, and see whether the question at least is heard. Raises `Away`."""
+    async def _query(self) -> None:
+        """Query for servers. Raises `StoreUnavailable` if not even this process receives the query."""
         await self._network.open()
         loop = asyncio.get_running_loop()
         for _ in range(3):
-            asked_at = loop.time()
-            self._network.asked.clear()
+            queried_at = loop.time()
+            self._network.query_received.clear()
             if self._settled.is_set():
-                self._network.ask()
+                self._network.query()
             else:
-                self._ask_at_once()
+                self._query_directly()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HEARD_S):
-                    await self._network.asked.wait()
+                async with asyncio.timeout(ECHO_S):
+                    await self._network.query_received.wait()
                     return
-            if self._overrun_at >= asked_at:
+            if self._overrun_at >= queried_at:
                 return
         await self._network.close()
-        raise Away(self._network.unheard)
+        raise StoreUnavailable(self._network.no_echo)
 
-    def _ask_at_once(self) -> None:
-        self._network.ask_at_once(self._table.left_s(asyncio.get_running_loop().time()))
+    def _query_directly(self) -> None:
+        self._network.query_directly(self._cache.left_s(asyncio.get_running_loop().time()))
 
-    async def _forget_until(self, until: float) -> None:
-        """Forget what was not repeated in time, until it is time to ask again."""
+    async def _expire_until(self, until: float) -> None:
+        """Remove expired registrations until it is time to query again."""
         loop = asyncio.get_running_loop()
         while (now := loop.time()) < until:
-            expiry = self._table.next_expiry()
+            expiry = self._cache.next_expiry()
             if expiry is None or expiry > until:
-                self._news.clear()
+                self._updated.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
-                        await self._news.wait()  # what is new may be over earlier
+                        await self._updated.wait()  # a new registration may expire earlier
                 continue
             await asyncio.sleep(max(expiry - now, _SHORTEST_WAIT_S))
-            self._publish(self._table.expire(loop.time()))
+            self._publish(self._cache.expire(loop.time()))
 
     # ------------------------------------------------------------------------------------ watched services
 
-    def _first(self, service: str) -> None:
-        self._table.expire(asyncio.get_running_loop().time())  # nobody does while nobody looks
-        self._look()
+    def _first_watcher(self, service: str) -> None:
+        self._cache.expire(asyncio.get_running_loop().time())  # nothing expires while nothing is watched
+        self._start_queries()
         self._publish({service})
 
-    def _board_forgets(self, service: str) -> None:
-        self._board.forget(service)
+    def _last_watcher(self, service: str) -> None:
+        self._hub.forget(service)
 
-    def _told(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         self.problem = problem

@@ -1,6 +1,6 @@
-"""The `Store` of one process on the network: says again and again that its registrations are there, or that they left.
+"""The `LeaseStore` of one process on the network: announces its registrations periodically, and says when they end.
 
-Whether multicast works is not asked of the system but found out: what is said has to be heard by ourselves.
+To find out whether multicast works, it checks that this process receives its own announcements.
 """
 
 from __future__ import annotations
@@ -14,65 +14,71 @@ from collections.abc import Callable, Collection
 from zeroconf import ServiceInfo
 
 from rpcfw.registry.registration import Registration
-from rpcfw.registry.remote import Away
-from rpcfw.registry.zeroconf_network import Network
+from rpcfw.registry.remote import StoreUnavailable
+from rpcfw.registry.zeroconf_network import MulticastNetwork
 from rpcfw.registry.zeroconf_records import TYPE, label_of, txt_of
 
-HEARD_S = 0.25
-"""What we say, we hear within this time, or not at all."""
+ECHO_S = 0.25
+"""Our own announcements arrive within this time, or not at all."""
 _ATTEMPTS = 4
 _AT_ONCE = 50
-"""Announcements sent without a pause."""
+"""Announcements sent before a pause."""
 _PAUSE_S = 0.01
 
 
-Heard = tuple[bytes, float] | None
+LastAnnouncement = tuple[bytes, float] | None
 
 
 class Announcer:
     """Announces registrations.
 
     Args:
-        network: where.
-        group: in which.
-        owner: names this process.
-        ttl_s: after so long without another announcement they are to be forgotten.
-        heard: the TXT last heard under a label, and until when it is believed.
+        network: sends and receives.
+        group: the group to announce in.
+        owner: identifies this process.
+        ttl_s: others remove a registration this long after its last announcement.
+        last_announcement: gives the TXT last received under a label, and when it expires.
     """
 
     def __init__(
-        self, network: Network, *, group: str, owner: str, ttl_s: float, heard: Callable[[str], Heard]
+        self,
+        network: MulticastNetwork,
+        *,
+        group: str,
+        owner: str,
+        ttl_s: float,
+        last_announcement: Callable[[str], LastAnnouncement],
     ) -> None:
         self._network = network
         self._group = group
         self._owner = owner
         self._ttl_s = max(1, round(ttl_s))
-        self._heard = heard
+        self._last_announcement = last_announcement
         self._infos: dict[str, ServiceInfo] = {}
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self.overrun = False
-        """Packets had to be dropped since the last renewal: that we do not hear ourselves says nothing."""
+        """Packets were dropped since the last renewal, so a missing announcement proves nothing."""
 
     def listen(self) -> None:
-        """Something was heard."""
-        self._news.set()
+        """An announcement was received."""
+        self._updated.set()
 
     async def put(self, registration: Registration) -> None:
-        """See `Store.put`."""
+        """See `LeaseStore.put`."""
         info = await self._info(registration)
         await self._network.open()
         self._infos[registration.key] = info
         await self._announce(info)
 
     async def remove(self, registration: Registration) -> None:
-        """See `Store.remove`. Said twice, for nobody confirms it."""
+        """See `LeaseStore.remove`. Sent twice, since nobody acknowledges it."""
         info = self._infos.pop(registration.key, None)
         if info is not None:
             self._network.retract(info)
             self._network.retract(info)
 
     async def renew(self, registrations: Collection[Registration]) -> list[str]:
-        """See `Store.renew`. That we hear the last of them tells that the network works."""
+        """See `LeaseStore.renew`. Receiving the last announcement shows that multicast works."""
         self.overrun = False
         await self._network.open()
         infos = [
@@ -87,7 +93,7 @@ class Announcer:
         return [registration.key for registration in registrations if registration.key not in self._infos]
 
     async def end(self) -> None:
-        """See `Store.end`."""
+        """See `LeaseStore.end`."""
 
     async def _info(self, registration: Registration) -> ServiceInfo:
         label = label_of(self._owner, registration.key)
@@ -103,25 +109,29 @@ class Announcer:
         )
 
     async def _announce(self, info: ServiceInfo) -> None:
-        """Announce until it is heard. Raises `Away`, and closes the network, for sockets may have outlived theirs."""
+        """Announce until we receive it. Raises `StoreUnavailable` and closes the sockets, which may be stale."""
         label = info.name.removesuffix(f".{TYPE}")
-        before = self._heard(label)
+        before = self._last_announcement(label)
         for _ in range(_ATTEMPTS):
             self._network.announce(info)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HEARD_S):
-                    while (heard := self._heard(label)) == before or heard is None or heard[0] != info.text:
-                        self._news.clear()
-                        await self._news.wait()
+                async with asyncio.timeout(ECHO_S):
+                    while (
+                        (latest := self._last_announcement(label)) == before
+                        or latest is None
+                        or latest[0] != info.text
+                    ):
+                        self._updated.clear()
+                        await self._updated.wait()
                     return
             if self.overrun:
                 return
         await self._network.close()
-        raise Away(self._network.unheard)
+        raise StoreUnavailable(self._network.no_echo)
 
 
 async def addresses_of(host: str) -> list[str]:
-    """The addresses of a server's host. Raises `Away` for a name that cannot be resolved."""
+    """Resolve a server's host. Raises `StoreUnavailable` when that fails."""
     try:
         return [str(ipaddress.ip_address(host))]
     except ValueError:
@@ -129,7 +139,7 @@ async def addresses_of(host: str) -> list[str]:
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise Away(
+        raise StoreUnavailable(
             f"{host!r} cannot be resolved: {error}; register an address instead of the name"
         ) from error
     return sorted({str(entry[4][0]) for entry in found})

@@ -1,9 +1,12 @@
-"""Multicast DNS on the running loop: python-zeroconf's sockets, encoder, decoder and responder, behind a gate.
+"""Multicast DNS on the running loop, by python-zeroconf's sockets, codec and responder, behind a packet filter.
 
-The gate decides what reaches anything: packets of the network we are meant to hear, of our type, not too large and not
-too many. Queries go to the library, which answers them; responses are decoded and handed to a `Table`, and never enter
-the library's cache, so that a flood finds nothing to fill. No thread is started.
+The filter accepts packets from the chosen networks that concern our service type, up to a size and a rate. Queries go
+to the library, which answers them. Responses are decoded here and handed to a `RegistrationCache`; they never enter the
+library's own cache, which has no bounds. No thread is started.
 """
+
+# zeroconf has its DNS classes at the top, but not in its __all__, which type checkers go by.
+# pyright: reportPrivateImportUsage=false
 
 from __future__ import annotations
 
@@ -13,122 +16,131 @@ import ipaddress
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from zeroconf import InterfaceChoice, ServiceInfo
-
-# The library has these at its top as well, but does not tell type checkers so.
-from zeroconf._dns import DNSAddress, DNSPointer, DNSQuestion, DNSService, DNSText
-from zeroconf._protocol.incoming import DNSIncoming
-from zeroconf._protocol.outgoing import DNSOutgoing
+from zeroconf import (  # type: ignore[attr-defined]  # as above
+    DNSAddress,
+    DNSIncoming,
+    DNSOutgoing,
+    DNSPointer,
+    DNSQuestion,
+    DNSService,
+    DNSText,
+    InterfaceChoice,
+    ServiceInfo,
+)
 from zeroconf.asyncio import AsyncZeroconf
 
-from rpcfw.chance import new_rng
-from rpcfw.registry.remote import Away
-from rpcfw.registry.zeroconf_question import Asker
-from rpcfw.registry.zeroconf_records import MARK, TYPE, Address, Said, label_in
+from rpcfw.registry.remote import StoreUnavailable
+from rpcfw.registry.zeroconf_query import OneShotQuerier
+from rpcfw.registry.zeroconf_records import MARK, TYPE, Address, Announcement, label_in
+from rpcfw.rng import new_rng
 
 ALL = "all"
 MAX_PACKET_BYTES = 2048
-"""A registration takes at most some 1,450; several share a packet of at most 1,460."""
+"""A registration takes up to about 1,450 bytes; several share a packet of at most 1,460."""
 PACKETS_PER_S = 1000
 BURST = 2000
 _TYPE_PTR, _CLASS_IN = 12, 1
 _HOST_SUFFIX = ".local."
-_MEND = "register at zeroconf://127.0.0.1 for this host alone, or use another registry, such as etcd:// or file://"
+_FIX = "register at zeroconf://127.0.0.1 for this host alone, or use another registry, such as etcd:// or file://"
 
-Heard = Callable[[Mapping[str, Said]], None]
-Network_ = ipaddress.IPv4Network | ipaddress.IPv6Network
+Received = Callable[[Mapping[str, Announcement]], None]
+IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class Network:
-    """One interface, or all of them.
+class MulticastNetwork:
+    """Sends and receives on one interface, or on all.
 
     Args:
         interface: an address of this host, or ``all``.
-        heard: told what each response says.
-        overrun: told when packets had to be dropped unread.
+        received: called with the content of each response.
+        overrun: called when packets were dropped because there were too many.
     """
 
-    def __init__(self, interface: str, heard: Heard, overrun: Callable[[], None]) -> None:
+    def __init__(self, interface: str, received: Received, overrun: Callable[[], None]) -> None:
         self.interface = interface
-        self._heard = heard
+        self._received = received
         self._overrun = overrun
         self._zeroconf: AsyncZeroconf | None = None
-        self._asker = Asker(lambda data, source: self.receive(data, source, _nothing), new_rng())
+        self._querier = OneShotQuerier(lambda data, source: self.receive(data, source, _nothing), new_rng())
         self._opening = asyncio.Lock()
-        self._networks: tuple[Network_, ...] = ()
+        self._networks: tuple[IpNetwork, ...] = ()
         self._budget = float(BURST)
         self._counted_at = 0.0
-        self.asked = asyncio.Event()
-        """Set by each query for our type that is heard, our own included."""
+        self.query_received = asyncio.Event()
+        """Set by each query for our service type that is received, including our own."""
 
     @property
-    def unheard(self) -> str:
-        """What to say when we do not hear what we say."""
-        return f"multicast DNS on {self.interface} does not work: what is sent there is not heard; {_MEND}"
+    def no_echo(self) -> str:
+        """The message for when this process does not receive its own packets."""
+        return f"multicast DNS on {self.interface} does not work: packets that are sent there do not arrive; {_FIX}"
 
     async def open(self) -> None:
-        """Open the sockets, unless they are. Raises `Away` that says why that cannot be, and the mend."""
+        """Open the sockets if they are closed. Raises `StoreUnavailable` with the reason and the fix."""
         async with self._opening:
             if self._zeroconf is not None:
                 return
             interfaces: Any = InterfaceChoice.All if self.interface == ALL else [self.interface]
             self._networks = networks_of(self.interface)
             if not self._networks:
-                raise Away(f"{self.interface} is not an address of this host: {_MEND}")
+                raise StoreUnavailable(f"{self.interface} is not an address of this host: {_FIX}")
             try:
                 opened = AsyncZeroconf(interfaces=interfaces)
             except (OSError, RuntimeError) as error:
-                raise Away(f"multicast DNS on {self.interface} does not work: {error}; {_MEND}") from error
+                raise StoreUnavailable(
+                    f"multicast DNS on {self.interface} does not work: {error}; {_FIX}"
+                ) from error
             try:
                 await opened.zeroconf.async_wait_for_start()
                 if not opened.zeroconf.engine.senders:
-                    raise Away(f"{self.interface} cannot do multicast: {_MEND}")
+                    raise StoreUnavailable(f"{self.interface} cannot do multicast: {_FIX}")
                 for reader in opened.zeroconf.engine.readers:
                     inner = reader.transport.get_protocol()
-                    reader.transport.set_protocol(_Gate(self, inner))
-                await self._open_asker(opened)
+                    reader.transport.set_protocol(_PacketFilter(self, inner))
+                await self._open_querier(opened)
             except BaseException:
                 await opened.async_close()
                 raise
             self._zeroconf = opened
 
-    async def _open_asker(self, opened: AsyncZeroconf) -> None:
+    async def _open_querier(self, opened: AsyncZeroconf) -> None:
         senders = [sender.transport.get_extra_info("socket") for sender in opened.zeroconf.engine.senders]
         try:
-            await self._asker.open(senders)
+            await self._querier.open(senders)
         except OSError as error:
-            raise Away(f"multicast DNS on {self.interface} does not work: {error}; {_MEND}") from error
+            raise StoreUnavailable(
+                f"multicast DNS on {self.interface} does not work: {error}; {_FIX}"
+            ) from error
 
     async def close(self) -> None:
-        """Close the sockets. May be called again; it can be opened again."""
+        """Close the sockets. May be called again, and followed by `open`."""
         async with self._opening:
-            self._asker.close()
+            self._querier.close()
             opened, self._zeroconf = self._zeroconf, None
             if opened is not None:
                 opened.zeroconf.registry.async_remove(opened.zeroconf.registry.async_get_service_infos())
                 await opened.async_close()
 
-    # ------------------------------------------------------------------------------------ saying
+    # ------------------------------------------------------------------------------------ sending
 
     def announce(self, info: ServiceInfo) -> None:
-        """Say that a registration is there, and answer for it from now on. Instead of the one with its name."""
+        """Announce a registration and answer queries for it from now on, in place of any other with its name."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_update(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
 
     def retract(self, info: ServiceInfo) -> None:
-        """Say that it has gone."""
+        """Announce the end of a registration."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_remove(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
 
-    def ask_at_once(self, known: Mapping[str, float]) -> None:
-        """Ask who is there beside those known, see `Asker.ask`, to be answered whoever else has just been answered."""
+    def query_directly(self, known: Mapping[str, float]) -> None:
+        """Send a one-shot query, which servers answer directly and at once; see `OneShotQuerier.query`."""
         if self._zeroconf is not None:
-            self._asker.ask(known)
+            self._querier.query(known)
 
-    def ask(self) -> None:
-        """Ask who is there, to be answered for all to hear: for one who can wait."""
+    def query(self) -> None:
+        """Send an ordinary query. Servers answer it by multicast, at most once a second."""
         out = DNSOutgoing(0)
         out.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
         self.send(out)
@@ -136,13 +148,13 @@ class Network:
     def send(self, out: DNSOutgoing) -> None:
         """Send a message."""
         if self._zeroconf is not None:
-            with contextlib.suppress(OSError):  # what is not sent is not heard, and that is noticed
+            with contextlib.suppress(OSError):  # a lost packet is noticed by its missing answer
                 self._zeroconf.zeroconf.async_send(out)
 
-    # ------------------------------------------------------------------------------------ hearing
+    # ------------------------------------------------------------------------------------ receiving
 
     def receive(self, data: bytes, source: str, answer: Callable[[], None]) -> None:
-        """A packet: dropped, answered, or taken in."""
+        """Handle a packet: drop it, answer a query, or report the content of a response."""
         if len(data) > MAX_PACKET_BYTES or len(data) < 12 or not self._is_near(source):
             return
         is_response = bool(data[2] & 0x80)
@@ -153,12 +165,12 @@ class Network:
             return
         if not is_response:
             if MARK in data:
-                self.asked.set()
+                self.query_received.set()
             answer()
             return
         message = DNSIncoming(data)
-        if message.valid and (said := said_in(message)):
-            self._heard(said)
+        if message.valid and (announcements := announcements_in(message)):
+            self._received(announcements)
 
     def _is_near(self, source: str) -> bool:
         try:
@@ -178,13 +190,13 @@ class Network:
 
 
 def _nothing() -> None:
-    """The answer to a question at a port that is not for questions."""
+    """Stands for an answer where no queries are expected."""
 
 
-class _Gate(asyncio.DatagramProtocol):
-    """Stands before the library's own protocol."""
+class _PacketFilter(asyncio.DatagramProtocol):
+    """Filters the packets for the library's own protocol."""
 
-    def __init__(self, network: Network, inner: Any) -> None:
+    def __init__(self, network: MulticastNetwork, inner: Any) -> None:
         self._network = network
         self._inner = inner
 
@@ -193,17 +205,17 @@ class _Gate(asyncio.DatagramProtocol):
         self._network.receive(data, str(addr[0]), lambda: self._inner.datagram_received(data, addr))
 
     def error_received(self, exc: Exception) -> None:
-        """What is not sent is not heard, and that is noticed."""
+        """Ignore it: a lost packet is noticed by its missing answer."""
 
 
-def said_in(message: DNSIncoming) -> dict[str, Said]:
-    """What a response says of registrations, by their labels."""
-    said: dict[str, Said] = {}
+def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
+    """The content of a response about registrations, by label."""
+    announcements: dict[str, Announcement] = {}
     for record in message.answers():
         if isinstance(record, DNSPointer):
             label = label_in(record.alias, f".{TYPE}") if record.name == TYPE else ""
             if label and not record.ttl:
-                said.setdefault(label, Said()).goodbye = True
+                announcements.setdefault(label, Announcement()).goodbye = True
             continue
         if isinstance(record, DNSAddress):
             label = label_in(record.name, _HOST_SUFFIX)
@@ -211,22 +223,24 @@ def said_in(message: DNSIncoming) -> dict[str, Said]:
             label = label_in(record.name, f".{TYPE}")
         if not label or not record.ttl:
             continue
-        words = said.setdefault(label, Said())
+        announcement = announcements.setdefault(label, Announcement())
         if isinstance(record, DNSText):
-            words.parts.txt = record.text
+            announcement.parts.txt = record.text
         elif isinstance(record, DNSService) and record.server == label + _HOST_SUFFIX:
-            words.parts.port = record.port
-            words.ttl_s = float(record.ttl)
+            announcement.parts.port = record.port
+            announcement.ttl_s = float(record.ttl)
         elif isinstance(record, DNSAddress) and len(record.address) in (4, 16):
-            words.parts.addresses += (ipaddress.ip_address(record.address),)
-    return {label: words for label, words in said.items() if words != Said()}
+            announcement.parts.addresses += (ipaddress.ip_address(record.address),)
+    return {
+        label: announcement for label, announcement in announcements.items() if announcement != Announcement()
+    }
 
 
-def networks_of(interface: str) -> tuple[Network_, ...]:
-    """The networks that packets may come from: that of an address of this host, or all this host is on."""
+def networks_of(interface: str) -> tuple[IpNetwork, ...]:
+    """The networks to accept packets from: that of an address of this host, or all networks of this host."""
     import ifaddr
 
-    networks: list[Network_] = []
+    networks: list[IpNetwork] = []
     for adapter in ifaddr.get_adapters():
         for found in adapter.ips:
             text = found.ip if isinstance(found.ip, str) else found.ip[0]
@@ -236,7 +250,7 @@ def networks_of(interface: str) -> tuple[Network_, ...]:
 
 
 def checked(interface: str) -> str:
-    """An interface as it may be written: ``all``, or an address of this host. Raises ValueError."""
+    """Check an interface: ``all`` or an IP address. Raises ValueError."""
     if interface == ALL:
         return interface
     try:
@@ -252,14 +266,14 @@ def checked(interface: str) -> str:
 
 
 def credible(interface: str) -> Callable[[Address], bool]:
-    """Whether an address can be a server's. Loopback can only be heard of on loopback; elsewhere it is a trick."""
+    """A check whether an address can belong to a server. Loopback addresses are only accepted on loopback."""
     on_loopback = interface != ALL and ipaddress.ip_address(interface).is_loopback
 
     def is_credible(address: Address) -> bool:
         if address.is_unspecified or address.is_multicast or address.is_reserved:
             return False
         if address.version == 6 and address.is_link_local:
-            return False  # it says nothing without its interface
+            return False  # it is useless without its interface
         return on_loopback or not address.is_loopback
 
     return is_credible

@@ -1,9 +1,9 @@
-"""A registration as DNS records, and back: one DNS-SD type for all services, and what a service is called in TXT.
+"""Converts registrations to DNS records and back.
 
-One type, ``_rpcfw._tcp.local.``, because a type's name has at most 15 characters and a service's has more: so one query
-finds all, and the TXT says which service it is. An instance's label is a hash, for the same reason. What is read here
-was said by anybody on the network: it is parsed strictly, and everything in it is bounded. Where a server is comes from
-SRV and address records alone. Source: RFC 6763, sections 6 (TXT), 7 (names); RFC 6762, section 10 (times to live).
+All services share one DNS-SD type, ``_rpcfw._tcp.local.``, and the TXT record names the service: a type's name has at
+most 15 characters, which is too short for most services. An instance's label is a hash for the same reason. Anybody on
+the network can send records, so they are parsed strictly and bounded. A server's address comes from the SRV and address
+records alone. Source: RFC 6763, sections 6 (TXT), 7 (names); RFC 6762, section 10 (times to live).
 """
 
 from __future__ import annotations
@@ -15,16 +15,15 @@ import math
 from types import MappingProxyType
 from urllib.parse import quote, unquote
 
-from rpcfw.endpoint import Endpoint
+from rpcfw.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw.registry.registration import MAX_LABELS, Registration, public
 
 TYPE = "_rpcfw._tcp.local."
 MARK = b"\x06_rpcfw"
-"""In each packet that concerns us: the label of the type, as DNS writes it."""
+"""The type's label as DNS encodes it. Each packet about our services contains it."""
 MAX_TXT_BYTES = 1300
-"""RFC 6763 section 6.2: so that all records of a registration fit into one packet."""
+"""So that all records of a registration fit into one packet (RFC 6763, section 6.2)."""
 _MAX_STRING_BYTES = 255
-_SCHEMES = frozenset({"tcp", "tls", "udp"})
 _LABEL = "l."
 _ONCE = frozenset({"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight"})
 
@@ -32,12 +31,12 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def label_of(owner: str, key: str) -> str:
-    """The name of a registration of one process on the network: 16 characters that no other has."""
+    """The unique label of a registration on the network: a hash of 16 characters."""
     return hashlib.blake2s(f"{owner} {key}".encode(), digest_size=8).hexdigest()
 
 
 def txt_of(registration: Registration, group: str) -> bytes:
-    """The TXT record. Raises ValueError that says what is too long."""
+    """The TXT record of a registration. Raises ValueError that says what is too long."""
     endpoint = public(registration.endpoint)
     facts = {
         "txtvers": "1",
@@ -68,7 +67,7 @@ def txt_of(registration: Registration, group: str) -> bytes:
 
 
 def registration_of(txt: bytes, address: Address, port: int, group: str) -> Registration | None:
-    """What a TXT record and the address of a server say; None when it is of another group.
+    """The registration in a TXT record and an address; None when it belongs to another group.
 
     Raises ValueError that says what is wrong.
     """
@@ -82,7 +81,7 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     service, scheme = facts.get("service", ""), facts.get("scheme", "")
     if not service:
         raise ValueError("it names no service")
-    if scheme not in _SCHEMES:
+    if scheme not in NETWORK_SCHEMES:
         raise ValueError(f"{scheme!r} is not a scheme of a network")
     if not 0 < port < 65536:
         raise ValueError(f"{port} is not a port of a server")
@@ -111,7 +110,7 @@ def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
         name, equals, value = txt[at + 1 : end].decode().partition("=")
         at = end
         if not equals:
-            continue  # a flag of a later version
+            continue  # a flag, which this version does not have
         into = labels if name.startswith(_LABEL) else facts
         name = unquote(name.removeprefix(_LABEL)) if into is labels else name
         if name in into:
@@ -125,7 +124,7 @@ def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
 
 @dataclasses.dataclass(slots=True)
 class Parts:
-    """What is known of one registration on the network, until all of it is: TXT, port, addresses."""
+    """The records of one registration that have arrived so far: TXT, port, addresses."""
 
     txt: bytes | None = None
     port: int = 0
@@ -133,13 +132,13 @@ class Parts:
 
     @property
     def complete(self) -> bool:
-        """True when it makes a registration."""
+        """Whether all records have arrived."""
         return self.txt is not None and bool(self.port) and bool(self.addresses)
 
 
 @dataclasses.dataclass(slots=True)
-class Said:
-    """What one packet says of one registration."""
+class Announcement:
+    """The content of one packet about one registration."""
 
     parts: Parts = dataclasses.field(default_factory=Parts)
     ttl_s: float = 0.0
@@ -147,6 +146,6 @@ class Said:
 
 
 def label_in(name: str, suffix: str) -> str:
-    """The label that a name begins with; empty unless it is one of ours, all that remains being the suffix."""
+    """The label at the start of a name, if the rest is the suffix; otherwise empty."""
     label = name.removesuffix(suffix)
     return label if label != name and len(label) <= 63 and "." not in label else ""

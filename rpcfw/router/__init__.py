@@ -1,4 +1,4 @@
-"""Which nodes may take a call: one rule per file."""
+"""Routers, which decide which nodes may take a call. Each has its own module."""
 
 from rpcfw.router.leader import ToLeader
 from rpcfw.router.policy import Router

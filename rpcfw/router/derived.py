@@ -1,6 +1,6 @@
-"""What a router works out about a sequence of nodes, kept while that sequence is in use.
+"""A cache for what a router computes from a sequence of nodes.
 
-Balancers keep things by the identity of a sequence, so a router has to give them the same object for the same nodes.
+Balancers cache by the identity of a sequence, so a router has to return the same object for the same nodes.
 """
 
 from __future__ import annotations
@@ -17,28 +17,27 @@ GENERATION = 4096
 
 
 def weighted(nodes: Sequence[Node]) -> Sequence[Node]:
-    """The nodes with a registered weight, as those of weight 0 are to get no calls; all when none has one."""
+    """The nodes with a registered weight above 0, as others should get no calls; all nodes when there is none."""
     found = [node for node in nodes if node.endpoint.weight > 0]
     return nodes if len(found) in (0, len(nodes)) else found
 
 
 class Derived(Generic[T]):
-    """Remembers the result of `make` for each of the last `MAX_SEQUENCES` sequences, by identity.
+    """Caches the result of `make` for each of the last `MAX_SEQUENCES` sequences, by identity.
 
-    After `GENERATION` uses those that were not just in use are dropped, so that nodes that are gone are let go.
+    Every `GENERATION` uses, all but the current sequence are dropped, so that removed nodes are freed.
     """
 
     __slots__ = ("_known", "_left", "_make")
 
     def __init__(self, make: Callable[[Sequence[Node]], T]) -> None:
         self._make = make
-        self._known: dict[
-            int, tuple[Sequence[Node], T]
-        ] = {}  # holds the sequence, or its id could come again
+        # Keeps the sequence, so that its id is not used again.
+        self._known: dict[int, tuple[Sequence[Node], T]] = {}
         self._left = GENERATION
 
     def of(self, nodes: Sequence[Node]) -> T:
-        """What `make` gives for these nodes."""
+        """The result of `make` for these nodes."""
         known = self._known.get(id(nodes))
         if known is None:
             if len(self._known) >= MAX_SEQUENCES:

@@ -1,4 +1,4 @@
-"""ToLeader: calls go to the node that servers have sent others on to, for groups in which one node takes all calls."""
+"""`ToLeader` sends calls to the node that earlier redirects named, for services with one leader."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from rpcfw.call import Call
 
 
 class ToLeader:
-    """Each service's calls at the node that a `Redirect` led to last, until that one fails a call or is gone.
+    """Sends the calls of a service to the node that the last `Redirect` named, until that node fails or is gone.
 
-    Without it a redirect counts for its own call alone, and each further one begins at any node.
+    Without it, a redirect only applies to its own call, and the next call may start at any node.
     """
 
     def __init__(self) -> None:
         self._leaders: dict[str, str] = {}  # by service
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The leader alone, where it is known."""
+        """The leader alone if it is known, otherwise all nodes."""
         service, route = call.method.service, call.route
         if route is not None:
             if route.redirects and route.pinned is not None:

@@ -1,4 +1,4 @@
-"""What a router is: it says which of the nodes may take a call, before a balancer picks one of them."""
+"""The interface of routers. A router narrows the nodes for a call; then a balancer picks one of them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from rpcfw.call import Call
 
 
 class Router(Protocol):
-    """Narrows the nodes for a call. One object serves one client and all services it calls."""
+    """Narrows the nodes for a call. One object serves one client, with all services that it calls."""
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """Those of `nodes` that may take the call; none means that no node may. Must not change `nodes`."""
+        """The nodes that may take the call; an empty sequence means that none may. Must not modify `nodes`."""
         ...

@@ -1,7 +1,7 @@
-"""Sticky: calls of one key stay at the node that took the first of them, for servers that keep state in memory.
+"""`Sticky` sends all calls with the same key to one node, for servers that keep state in memory.
 
-Unlike hashing, which puts a key where its hash says, a key moves only when its node is gone, never because another
-joined. What it remembers lives in this client: another client may keep the same key elsewhere.
+Unlike with consistent hashing, a key never moves because a node joined, only when its own node is gone. Each client
+assigns its own keys, so another client may use another node for the same key.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ import random
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 
+from rpcfw.argument_checks import check_function, check_number
 from rpcfw.balancer.keys import Key
 from rpcfw.balancer.policy import Node
 from rpcfw.call import Call
-from rpcfw.chance import new_rng
-from rpcfw.mistakes import check_function, check_number
+from rpcfw.rng import new_rng
 from rpcfw.router.derived import Derived
 
 MAX_KEYS = 10_000
 
 
 class Sticky:
-    """Each key at its node while that is there. A new key, or one whose node is gone, goes to the less busy of two.
+    """Sends each key to its node. A new key, or one whose node is gone, gets the less busy of two random nodes.
 
-    A call without a key may go anywhere. So may the next attempt of a call that its node has failed; the key stays.
+    Calls without a key may go to any node, and so may a retry after the node has failed; the key keeps its node.
 
     Args:
-        key: what belongs together: `by_metadata("session")`, `by_argument("user_id")`, or a function of your own.
-        max_keys: so many keys are remembered, the ones used last.
-        rng: the source of chance.
+        key: gives the key of a call: `by_metadata("session")`, `by_argument("user_id")`, or a function of your own.
+        max_keys: the number of keys that are remembered; the least recently used are dropped.
+        rng: for choosing nodes.
     """
 
     def __init__(self, key: Key, *, max_keys: int = MAX_KEYS, rng: random.Random | None = None) -> None:
@@ -39,18 +39,17 @@ class Sticky:
         self._key = key
         self._max_keys = max_keys
         self._random = (rng or new_rng()).random
-        self._places: dict[
-            tuple[str, bytes], str
-        ] = {}  # service and key -> address, the one used last at the end
+        # Service and key -> address, the most recently used last.
+        self._places: dict[tuple[str, bytes], str] = {}
         self._alone = Derived(_each_alone)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The key's node alone."""
+        """The node of the call's key."""
         key = self._key(call)
         if key is None or not nodes:
             return nodes
         alone = self._alone.of(nodes)
-        name = (call.method.service, blake2b(key, digest_size=16).digest())  # however long the key is
+        name = (call.method.service, blake2b(key, digest_size=16).digest())  # keys may be long
         address = self._places.pop(name, "")
         if address not in alone:
             address = self._choose(nodes).endpoint.address

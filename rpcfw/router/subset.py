@@ -1,8 +1,8 @@
-"""Subset: each client of a large fleet uses a few of its nodes, the same ones each time, and all nodes are used alike.
+"""`Subset` lets each client use a few nodes of a large cluster, always the same ones, with an even load on all nodes.
 
-Rendezvous hashing of client and address: a node that joins enters a client's subset with probability size/N and pushes
-out one other, one that goes is replaced by one. Google's deterministic subsetting (Site Reliability Engineering,
-chapter 20) spreads more evenly but reshuffles everything when the fleet changes.
+It uses rendezvous hashing of client and address. A new node enters a client's subset with probability size/N and
+replaces one node; a removed node is replaced by one other. Google's deterministic subsetting (Site Reliability
+Engineering, chapter 20) is more even, but changes all subsets when nodes change.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from heapq import nsmallest
 
+from rpcfw.argument_checks import check_number, check_text
 from rpcfw.balancer.policy import Node
 from rpcfw.call import Call
-from rpcfw.mistakes import check_number, check_text
 from rpcfw.router.derived import Derived, weighted
 
 
 def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:
-    """`size` of the addresses for this client, in the order given; all of them when there are no more.
+    """Choose `size` addresses for a client, in their given order; all of them when there are not more.
 
-    Depends on nothing but the set of addresses and the client's id: it is the same in every process. With many clients
-    the number of clients per node spreads like tosses of a coin: by a tenth of the mean where each node has a hundred
-    of them. Takes about a microsecond per address. Raises ValueError for a size under 1.
+    The result only depends on the set of addresses and the client's ID, so it is the same in every process. The number
+    of clients per node varies randomly: with a hundred clients per node, by about a tenth. Takes about a microsecond
+    per address. Raises ValueError for a size under 1.
     """
     if size < 1:
         raise ValueError(f"size={size!r} must be at least 1")
@@ -39,13 +39,13 @@ def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:
 
 
 class Subset:
-    """Only the nodes of this client's subset. One that becomes unavailable is replaced while it is.
+    """Only uses the nodes of this client's subset. An unavailable node is replaced until it is back.
 
-    Nodes registered with weight 0 take no place in it, unless all are.
+    Nodes with a registered weight of 0 are left out, unless all have it.
 
     Args:
-        client_id: tells this client from the others, and stays the same when it restarts, or its nodes change.
-        size: how many nodes, 1 or more. Enough that the loss of a few does no harm: 20 is usual.
+        client_id: a unique ID of this client, which should stay the same after a restart.
+        size: the number of nodes, 1 or more. Choose enough to lose a few without harm; 20 is usual.
     """
 
     def __init__(self, client_id: str, size: int = 20) -> None:
@@ -62,7 +62,7 @@ class Subset:
         self._chosen = Derived(self._choose)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The client's own nodes."""
+        """The nodes of the client's subset."""
         return self._chosen.of(nodes)
 
     def _choose(self, nodes: Sequence[Node]) -> Sequence[Node]:

@@ -1,25 +1,24 @@
-"""By tag: calls that carry a tag go to the nodes that carry it, and no others do. After Dubbo's tag router."""
+"""`ByTag` sends calls with a tag to the nodes with that tag, after Dubbo's tag router."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from rpcfw.argument_checks import check_text
 from rpcfw.balancer.policy import Node
 from rpcfw.call import Call
-from rpcfw.mistakes import check_text
 from rpcfw.router.derived import Derived, weighted
 
 
 class ByTag:
-    """Tagged calls to the nodes with that tag, all others to the nodes without one.
+    """Sends tagged calls to the nodes with that tag, and all other calls to the nodes without a tag.
 
-    So a tagged node is apart: it gets what is meant for it and nothing else. A node registered with weight 0 counts as
-    absent.
+    So a tagged node only gets calls that are meant for it. A node with a registered weight of 0 counts as absent.
 
     Args:
-        metadata: the name of the metadata that holds the tag of a call.
-        label: the name of the label that holds the tag of a node.
-        fallback: send a call to the untagged nodes where none has its tag; otherwise no node may take it.
+        metadata: the name of the metadata that contain the tag of a call.
+        label: the name of the label that contains the tag of a node.
+        fallback: whether a call may go to the untagged nodes when no node has its tag. Otherwise it fails.
     """
 
     def __init__(self, metadata: str = "tag", *, label: str = "tag", fallback: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""By version of the service: only the wanted one, or a share of calls to a new one (a canary)."""
+"""Routing by the version of the service: `ByVersion` selects one, `Canary` sends a share of calls to a new one."""
 
 from __future__ import annotations
 
@@ -8,23 +8,24 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from itertools import accumulate
 
+from rpcfw.argument_checks import check_function, check_mapping, check_number, check_text
 from rpcfw.balancer.keys import Key
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call, Route
-from rpcfw.chance import new_rng
-from rpcfw.mistakes import check_function, check_mapping, check_number, check_text
+from rpcfw.call import Call
+from rpcfw.call_route import CallRoute
+from rpcfw.rng import new_rng
 from rpcfw.router.derived import Derived, weighted
 
 _MAX_PARTS = 4
-"""A version is also found by its beginning, up to so many of its parts."""
+"""A version also matches a prefix with up to this number of parts."""
 
 
 class ByVersion:
-    """Only nodes whose service has the wanted version: "2.1" itself, or any that begins with it, as "2.1.7" does.
+    """Only uses nodes with a version of the service: "2.1" matches "2.1" and "2.1.7", but not "2.10".
 
     Args:
-        version: what is wanted where a call says nothing else; empty for any.
-        metadata: the name of the metadata in which a call may ask for another version; None for no such.
+        version: the version for calls that do not ask for another; empty for any.
+        metadata: the name of the metadata with which a call may ask for another version; None to ignore metadata.
     """
 
     def __init__(self, version: str = "", *, metadata: str | None = None) -> None:
@@ -40,7 +41,7 @@ class ByVersion:
         self._by_version = Derived(_by_prefix)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes of the wanted version; none where there are none."""
+        """The nodes with the wanted version."""
         wanted = self._version
         if self._metadata is not None and call.metadata_bytes:
             asked = call.metadata.get(self._metadata, "")
@@ -49,16 +50,17 @@ class ByVersion:
 
 
 class Canary:
-    """A share of the calls to nodes of a new version, the rest to the nodes of all versions that are not named.
+    """Sends a share of the calls to nodes of a new version, and the rest to nodes of all versions that are not named.
 
-    Where the nodes that a call should go to are missing, any node may take it: before the new version is there, and
-    when all have it. A node registered with weight 0 counts as missing. With a key, all calls of one key see the same
-    version, and those that see the new one keep seeing it while its share grows.
+    If no node has the version for a call, any node may take it: before the new version is deployed, and after all nodes
+    have it. A node with a registered weight of 0 counts as missing. With a key, all calls with the same key get the
+    same version, and those that get the new one keep it while its share grows. Of several new versions, grow the last
+    one only: a change of a share moves keys between the versions listed after it.
 
     Args:
-        shares: version -> share of calls, from 0 to 1 and at most 1 together: ``{"2.0": 0.05}``. Versions are exact.
-        key: what belongs together, such as `by_metadata("user")`; calls without a key are shared out by chance.
-        rng: the source of chance.
+        shares: maps exact versions to their share of the calls, from 0 to 1 and at most 1 together: ``{"2.0": 0.05}``.
+        key: gives the key of a call, such as `by_metadata("user")`. Calls without a key are distributed randomly.
+        rng: for calls without a key.
     """
 
     def __init__(
@@ -73,7 +75,7 @@ class Canary:
                 raise ValueError(f"Canary: the share of {version!r} is {share!r}; it must be from 0 to 1")
         if not shares or sum(shares.values()) > 1 + 1e-9:
             raise ValueError(
-                f"Canary: the shares {dict(shares)!r} must be at least one and at most 1 together"
+                f"Canary: the shares {dict(shares)!r} must name a version, and add up to at most 1"
             )
         self._shares = dict(shares)
         self._key = key
@@ -81,7 +83,7 @@ class Canary:
         self._by_version = Derived(self._group)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes of the version that the call falls to."""
+        """The nodes of the version chosen for the call."""
         by_version = self._by_version.of(nodes)
         key = self._key(call) if self._key is not None else None
         rest = self._random() if key is None else _unit(key)
@@ -91,26 +93,26 @@ class Canary:
                 if version in by_version:
                     return by_version[version]
                 if call.route is not None:
-                    _note(call.route, f"it falls to version {version}, of which no node is there")
+                    _note(call.route, f"it should go to version {version}, which no node has")
                 break
         if call.route is not None and None not in by_version:
-            _note(call.route, "no node of another version is there, so any node may take it")
+            _note(call.route, "no node has another version, so any node may take it")
         return by_version.get(None, nodes)
 
     def _group(self, nodes: Sequence[Node]) -> Mapping[str | None, Sequence[Node]]:
-        """By named version; under None those of all others."""
+        """The nodes by named version; those of all other versions are under None."""
         groups: dict[str | None, list[Node]] = {}
         for node in weighted(nodes):
             groups.setdefault(node.version if node.version in self._shares else None, []).append(node)
         return groups
 
 
-def _note(route: Route, what: str) -> None:
+def _note(route: CallRoute, what: str) -> None:
     route.note(asyncio.get_running_loop().time(), "router", f"Canary: {what}")
 
 
 def _by_prefix(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
-    """By all that a node's version answers to: "2.1.7" also to "2.1" and "2"."""
+    """The nodes by each version they match: "2.1.7" also matches "2.1" and "2"."""
     groups: dict[str, list[Node]] = {}
     for node in nodes:
         parts = node.version.split(".", _MAX_PARTS)[:_MAX_PARTS]
@@ -120,5 +122,5 @@ def _by_prefix(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
 
 
 def _unit(key: bytes) -> float:
-    """A number from 0 to 1 that follows from the key, and has nothing to do with where hashing would put it."""
+    """Map a key to a number from 0 to 1, independent of the hashes that balancers use."""
     return int.from_bytes(blake2b(key, digest_size=8, person=b"canary").digest(), "little") / 2**64

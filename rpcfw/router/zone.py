@@ -1,29 +1,29 @@
-"""Prefer a zone: calls stay near while enough nodes are there, and spread over all nodes otherwise."""
+"""`PreferZone` keeps calls in the client's zone while it has enough nodes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
 
+from rpcfw.argument_checks import check_number, check_text
 from rpcfw.balancer.policy import Node
 from rpcfw.call import Call
-from rpcfw.mistakes import check_number, check_text
 from rpcfw.router.derived import Derived, weighted
 
 
 class PreferZone:
-    """The nodes of one zone, as long as they are enough for the zone's own calls; all nodes otherwise.
+    """Uses the nodes of one zone as long as they suffice for the zone's own calls, and all nodes otherwise.
 
-    A router sees the nodes that are available, not those that should be. So "enough" is measured against the other
-    zones: the zone has at least `min_share` of what it would have if the available nodes were spread evenly over the
-    zones. With three zones of ten nodes and 0.5, calls leave the zone once fewer than half of its nodes are left. Only
-    nodes with a registered weight count.
+    A router only sees available nodes, so it compares the zones with each other. The nodes suffice if the zone has at
+    least `min_share` of what it would have if all available nodes were spread evenly over the zones. With three zones
+    of ten nodes and 0.5, calls leave the zone when fewer than half of its nodes are available. Only nodes with a
+    registered weight above 0 count.
 
     Args:
-        zone: where this client is.
-        label: the name of the label that holds a node's zone.
-        min_nodes: so many nodes of the zone it takes at least, 1 or more.
-        min_share: 0 to 1, see above; 0 where zones are meant to differ in size.
+        zone: the zone of this client.
+        label: the name of the label that contains a node's zone.
+        min_nodes: the smallest number of nodes that suffice, 1 or more.
+        min_share: see above, from 0 to 1; 0 if the zones differ in size on purpose.
     """
 
     def __init__(self, zone: str, *, label: str = "zone", min_nodes: int = 1, min_share: float = 0.5) -> None:
@@ -44,14 +44,14 @@ class PreferZone:
         self._near = Derived(self._choose)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes of the zone, or all."""
+        """The nodes of the zone if they suffice, otherwise all."""
         near, why_not = self._near.of(nodes)
         if why_not and call.route is not None:
             call.route.note(asyncio.get_running_loop().time(), "router", why_not)
         return near
 
     def _choose(self, nodes: Sequence[Node]) -> tuple[Sequence[Node], str]:
-        """The nodes, and why they are not those of the zone."""
+        """The nodes to use, and if these are not the zone's, the reason."""
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]

@@ -1,7 +1,7 @@
-"""Files that survive a crash, for journals.
+"""Crash-safe files, for journals.
 
-`Storage` is what a program is written against, `FileStorage` is a directory of the machine. Its twin for simulations,
-`SimStorage`, is in `rpcfw.testing`.
+Programs use the interface `Storage`. `FileStorage` implements it in a directory, and `SimStorage` in `rpcfw.testing` in
+a simulation.
 """
 
 from rpcfw.storage.files import FileStorage

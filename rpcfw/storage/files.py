@@ -1,4 +1,4 @@
-"""A storage in a directory of the machine. Its system calls run in a thread, so that no loop waits for a disk."""
+"""`FileStorage`, a storage in a directory. Its system calls run in a thread, so the loop never waits for a disk."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcfw.storage.steps import SteppedStorage, Steps
 
 T = TypeVar("T")
 
-_sync_data = getattr(os, "fdatasync", os.fsync)  # macOS has only the latter
+_sync_data = getattr(os, "fdatasync", os.fsync)  # macOS has no fdatasync
 
 
 class FileStorage(SteppedStorage):
@@ -25,8 +25,8 @@ class FileStorage(SteppedStorage):
     Close it at the end, or use it in ``async with``.
 
     Raises:
-        BlockingIOError: somebody else uses the directory; two journals in one would destroy each other.
-        NotADirectoryError: there is a file of that name.
+        BlockingIOError: another storage uses the directory; two journals in one would destroy each other.
+        NotADirectoryError: there is a file with that name.
     """
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
@@ -39,11 +39,12 @@ class FileStorage(SteppedStorage):
         if self._closed:
             raise ValueError(f"the storage in {str(self._directory.path)!r} is closed; make another one")
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._thread.submit(_take, steps, done)  # run_in_executor has a second future, which takes 20 us more
+        # run_in_executor would make a second future, which takes 20 us more.
+        self._thread.submit(_run_steps, steps, done)
         return await done
 
     async def close(self) -> None:
-        """Let what was asked for be done, and end the thread. This syncs nothing."""
+        """Finish the pending operations and end the thread. This does not sync."""
         if not self._closed:
             self._closed = True
             await asyncio.get_running_loop().run_in_executor(self._thread, self._directory.close)
@@ -58,8 +59,8 @@ class FileStorage(SteppedStorage):
         await self.close()
 
 
-def _take(steps: Steps[T], done: asyncio.Future[T]) -> None:
-    """Take all steps, in the storage's thread, and tell the loop of the future what came of them."""
+def _run_steps(steps: Steps[T], done: asyncio.Future[T]) -> None:
+    """Run all steps in the storage's thread, and pass the result to the future's loop."""
     outcome: Any
     settle: Callable[[asyncio.Future[T], Any], None] = _succeed
     try:
@@ -71,7 +72,7 @@ def _take(steps: Steps[T], done: asyncio.Future[T]) -> None:
         outcome, settle = error, _fail
     with contextlib.suppress(RuntimeError):  # the loop is closed
         done.get_loop().call_soon_threadsafe(settle, done, outcome)
-    del outcome  # an error's traceback has this frame
+    del outcome  # an error's traceback refers to this frame
 
 
 def _succeed(done: asyncio.Future[Any], result: Any) -> None:
@@ -85,10 +86,10 @@ def _fail(done: asyncio.Future[Any], error: Any) -> None:
 
 
 class _Directory:
-    """The system calls. A file stays open from the first append to the next sync, which then hears of every error."""
+    """The system calls. A file stays open from the first append to the next sync, so that sync reports every error."""
 
     def __init__(self, path: Path) -> None:
-        import fcntl  # which Windows lacks, and simulations do without
+        import fcntl  # not available on Windows, and not needed in simulations
 
         self.path = path
         self._unsynced: dict[str, int] = {}
@@ -117,7 +118,7 @@ class _Directory:
         return (self.path / name).read_bytes()
 
     def create(self, name: str, data: bytes) -> None:
-        self._forget(name)
+        self._close_file(name)
         self._write(name, data, os.O_TRUNC)
 
     def append(self, name: str, data: bytes) -> None:
@@ -142,24 +143,24 @@ class _Directory:
             os.close(file)
 
     def rename(self, old: str, new: str) -> None:
-        self._forget(new)
+        self._close_file(new)
         os.replace(self.path / old, self.path / new)
 
     def remove(self, name: str) -> None:
-        self._forget(name)
+        self._close_file(name)
         os.unlink(self.path / name)
 
     def sync_names(self) -> None:
         _sync_directory(self.path)
 
-    def _forget(self, name: str) -> None:
+    def _close_file(self, name: str) -> None:
         file = self._unsynced.pop(name, None)
         if file is not None:
             os.close(file)
 
     def close(self) -> None:
         for name in [*self._unsynced]:
-            self._forget(name)
+            self._close_file(name)
         os.close(self._lock)
 
 

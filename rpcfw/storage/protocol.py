@@ -1,4 +1,4 @@
-"""What a program may ask of a storage, and what it may rely on after a crash."""
+"""The interface of a storage, and what it guarantees after a crash."""
 
 from __future__ import annotations
 
@@ -8,46 +8,46 @@ from typing import Protocol
 class Storage(Protocol):
     """One directory of files.
 
-    Operations take effect in the order of the calls, also where several wait at a time. One that is cancelled may have
-    happened, or may yet happen. A name consists of letters, digits and ``. _ -``, and does not begin with a dot.
+    Operations take effect in the order of the calls, even if several are waiting. A cancelled one may have happened, or
+    may happen later. A name consists of letters, digits and ``. _ -``, and does not begin with a dot.
 
     Raises:
-        OSError: the disk refuses: EIO, ENOSPC, and FileNotFoundError for a missing file.
-        ValueError: it is not a name.
+        OSError: an error of the disk, such as EIO or ENOSPC, or FileNotFoundError for a missing file.
+        ValueError: the name is not valid.
     """
 
     async def list_files(self) -> list[str]:
-        """Every file's name, sorted."""
+        """The names of all files, sorted."""
         ...
 
     async def read(self, name: str) -> bytes:
-        """All of a file, also what is not synced."""
+        """The whole content of a file, including data that are not synced."""
         ...
 
     async def append(self, name: str, data: bytes, *, sync: bool = False) -> None:
-        """Add to a file, which is created if it is missing. Until `sync` a crash may take any part of it.
+        """Append to a file, which is created if it is missing. Until `sync`, a crash may lose any part of the data.
 
-        After an error a part of the data may be there.
+        After an error, a part of the data may have been written.
 
         Args:
-            name: of the file.
-            data: to add.
-            sync: sync the file in the same go, which takes less time than two operations.
+            name: the name of the file.
+            data: the data to append.
+            sync: also sync the file, which is faster than a separate operation.
         """
         ...
 
     async def sync(self, name: str) -> None:
-        """Bring what was appended to a file to the disk; then it survives every crash.
+        """Write appended data to the disk. After this they survive a crash.
 
-        After an error what was appended since the last sync may be lost, even if a later sync succeeds: write it anew
+        After an error, data appended since the last sync may be lost, even if a later sync succeeds: write them again
         with `replace`, or stop.
         """
         ...
 
     async def replace(self, name: str, data: bytes) -> None:
-        """Give a file this content, or create it. A crash leaves the old content or the new one, afterwards the new."""
+        """Replace the content of a file, or create it. A crash leaves either the old or the new content."""
         ...
 
     async def remove(self, name: str) -> None:
-        """Remove a file. It does not come back after a crash."""
+        """Remove a file, durably."""
         ...

@@ -1,7 +1,7 @@
-"""How each operation of a storage is made of system calls, in an order in which a crash between any two does no harm.
+"""Implements the operations of a storage by system calls, in an order that is safe for a crash between any two.
 
-A generator says before each call what it is going to do. A real storage runs through it in a thread; a simulated one
-lets time pass at each step, and crashes there. On the order of calls see Pillai et al., "All File Systems Are Not
+Each operation is a generator that yields before each system call. A real storage runs it in a thread. A simulated one
+lets time pass at each step, and may crash there. On the order of calls see Pillai et al., "All File Systems Are Not
 Created Equal" (OSDI 2014).
 """
 
@@ -25,19 +25,19 @@ class Files(Protocol):
     """The system calls on one directory. Each raises OSError."""
 
     def names(self) -> list[str]:
-        """Every file's name."""
+        """The names of all files."""
         ...
 
     def read(self, name: str) -> bytes:
-        """All of a file."""
+        """The content of a file."""
         ...
 
     def create(self, name: str, data: bytes) -> None:
-        """Write a new file, or write over an old one."""
+        """Create a file, or overwrite it."""
         ...
 
     def append(self, name: str, data: bytes) -> None:
-        """Write at a file's end; a missing one is created."""
+        """Append to a file, which is created if it is missing."""
         ...
 
     def sync(self, name: str) -> None:
@@ -45,7 +45,7 @@ class Files(Protocol):
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name, and take that from the file that had it."""
+        """Rename a file, and replace any file with the new name."""
         ...
 
     def remove(self, name: str) -> None:
@@ -58,15 +58,15 @@ class Files(Protocol):
 
 
 class Performer(Protocol):
-    """Takes the steps of one operation after the other."""
+    """Runs the operations one after the other."""
 
     def __call__(self, steps: Steps[T], /) -> Coroutine[Any, Any, T]:
-        """Take these steps when those of earlier calls are done."""
+        """Run an operation after all earlier ones."""
         ...
 
 
 class SteppedStorage:
-    """A `Storage` on system calls."""
+    """A `Storage` that is implemented by system calls."""
 
     def __init__(self, files: Files, perform: Performer) -> None:
         self._files = files
@@ -78,23 +78,23 @@ class SteppedStorage:
         return await self._perform(self._list())
 
     async def read(self, name: str) -> bytes:
-        """All of a file, also what is not synced."""
+        """See `Storage.read`."""
         return await self._perform(self._read(_checked(name)))
 
     async def append(self, name: str, data: bytes, *, sync: bool = False) -> None:
-        """Add to a file, which is created if it is missing; with `sync`, bring that to the disk as well."""
+        """See `Storage.append`."""
         await self._perform(self._append(_checked(name), data, sync))
 
     async def sync(self, name: str) -> None:
-        """Bring what was appended to a file to the disk."""
+        """See `Storage.sync`."""
         await self._perform(self._sync(_checked(name)))
 
     async def replace(self, name: str, data: bytes) -> None:
-        """Give a file this content, or create it, atomically and durably."""
+        """See `Storage.replace`."""
         await self._perform(self._replace(_checked(name), data))
 
     async def remove(self, name: str) -> None:
-        """Remove a file, durably."""
+        """See `Storage.remove`."""
         await self._perform(self._remove(_checked(name)))
 
     # ----------------------------------------------------------------------------------------------- the steps
@@ -117,7 +117,7 @@ class SteppedStorage:
     def _sync(self, name: str) -> Steps[None]:
         yield "sync"
         self._files.sync(name)
-        if name not in self._durable_names:  # perhaps created by a process that ended before it could sync it
+        if name not in self._durable_names:  # it may have been created by a process that crashed before this
             yield from self._sync_names()
             self._durable_names.add(name)
 
@@ -132,7 +132,7 @@ class SteppedStorage:
             self._files.rename(new, name)
         except OSError:
             with contextlib.suppress(OSError):
-                self._files.remove(new)  # on a full disk it would be in the way
+                self._files.remove(new)  # to free its space on a full disk
             raise
         yield from self._sync_names()
         self._durable_names.add(name)

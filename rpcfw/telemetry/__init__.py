@@ -1,10 +1,10 @@
-"""What is seen of calls: metrics, traces and an access log, each an observer for ``observers=[...]``.
+"""Metrics, traces and an access log, as observers for ``observers=[...]``.
 
     metrics = PrometheusMetrics()
     async with rpcfw.serve(Shop(), observers=[metrics, Tracing(), AccessLog()]), MetricsPage("127.0.0.1:9100"):
         ...
 
-`AccessLog` needs nothing else. The others need ``pip install 'rpcfw[metrics]'`` and ``'rpcfw[tracing]'``.
+`AccessLog` needs no other library. The others need ``pip install 'rpcfw[metrics]'`` or ``'rpcfw[tracing]'``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _OPTIONAL = {
 
 
 def __getattr__(name: str) -> Any:
-    """What needs another library is imported when it is asked for."""
+    """Import the classes that need another library when they are first used."""
     if name not in _OPTIONAL:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module, library, how = _OPTIONAL[name]

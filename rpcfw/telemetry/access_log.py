@@ -1,7 +1,7 @@
-"""An access log through the standard library's logging: a record for each call, with its facts as fields.
+"""An access log in the standard library's logging: one record for each call, with the details as fields.
 
-No arguments, results, messages of errors or metadata are in it, unless metadata are asked for by name. What strangers
-write stays within its line.
+It contains no arguments, results or error messages, and only the metadata that are chosen by name. Text from callers
+cannot break a line.
 """
 
 from __future__ import annotations
@@ -15,34 +15,39 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from rpcfw.call import serving, unpack_metadata
-from rpcfw.chance import new_rng
+from rpcfw.argument_checks import check_number
+from rpcfw.call import Call, serving
+from rpcfw.dispatcher import ServerContext
 from rpcfw.errors import RpcError
-from rpcfw.mistakes import check_number
+from rpcfw.metadata import unpack_metadata
 from rpcfw.observer import ObservedCall, Observer, RefusedRequest, Side
 from rpcfw.printable import as_line
+from rpcfw.rng import new_rng
 from rpcfw.telemetry.outcomes import FAULTS, OK, declared_name
 from rpcfw.telemetry.trace_ids import trace_of
 
-_call_id: contextvars.ContextVar[str] = contextvars.ContextVar("rpcfw_call_id", default="")
+_access_log: contextvars.ContextVar[AccessLog | None] = contextvars.ContextVar(
+    "rpcfw_access_log", default=None
+)
+"""What logs the call that is being served."""
 
 
 class AccessLog(Observer):
-    """Logs calls, each when it has ended.
+    """Logs each call when it has ended.
 
         logging.basicConfig(level=logging.INFO)
         rpcfw.serve(Shop(), observers=[AccessLog()])
 
-    The level is INFO, and WARNING where the server is at fault. Each record has these attributes as far as they are
-    known: ``rpc_method``, ``rpc_status_code``, ``error_type``, ``peer``, ``call_id``, ``duration_ms``, ``deadline_ms``,
+    The level is INFO, or WARNING for errors of the server. Each record has these attributes if they are known:
+    ``rpc_method``, ``rpc_status_code``, ``error_type``, ``peer``, ``call_id``, ``duration_ms``, ``deadline_ms``,
     ``request_bytes``, ``reply_bytes``, ``items_sent``, ``items_received``, ``refused``, ``trace_id``, ``span_id``.
 
     Args:
         logger: the logger, or its name.
-        sample_ratio: the share of the calls without an error that is logged, from 0 to 1; errors always are.
-        slow_s: calls that took at least so many seconds are logged, too.
-        metadata: names of metadata whose values are logged, as ``metadata``.
-        sides: `Side.SERVER` for calls that are served, `Side.CLIENT` for those that are made.
+        sample_ratio: the share of successful calls that is logged, from 0 to 1. Errors are always logged.
+        slow_s: calls that took at least this number of seconds are always logged too.
+        metadata: names of metadata to log, in the field ``metadata``.
+        sides: `Side.SERVER` logs calls that a server handles, `Side.CLIENT` those that a client makes.
     """
 
     def __init__(
@@ -69,18 +74,45 @@ class AccessLog(Observer):
         self._run = f"{rng.getrandbits(48):012x}"
         self._numbers = itertools.count(1)
 
+    @property
+    def sampled(self) -> Observer | None:
+        """Logs all calls that it is told of, so that a server needs not tell this one of all others.
+
+        None where it has to: for slow calls, for a program's own class, and where all calls are logged.
+        """
+        is_own = type(self).begin is AccessLog.begin and type(self).end is AccessLog.end
+        return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
+
+    def skips(self) -> bool:
+        """Whether a call that a server begins is logged only if it fails. Called in the context of its handler."""
+        _access_log.set(self)
+        return self._random() >= self._sample_ratio
+
+    def call_id(self, call: Call) -> str:
+        """The ID of a call, which `JsonFormatter` adds to what its handler logs."""
+        context = call.server_context
+        if not isinstance(context, ServerContext):
+            return f"{self._run}-{next(self._numbers)}"
+        if not context.log_id:
+            context.log_id = f"{self._run}-{next(self._numbers)}"
+        return context.log_id
+
     def begin(self, seen: ObservedCall) -> Any:
-        """A call begins; what its handler logs can name it from now on."""
-        call_id = f"{self._run}-{next(self._numbers)}"
+        """A call begins."""
         if seen.side is Side.SERVER:
-            _call_id.set(call_id)
-        return call_id
+            _access_log.set(self)
+        return self.call_id(seen.call)
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """It has ended."""
+        """A call has ended: log it, if it is chosen."""
         took_s = seen.ended_at - seen.began_at
         if seen.code is None and took_s < self._slow_s and self._random() >= self._sample_ratio:
             return
+        self.log(seen, token)
+
+    def log(self, seen: ObservedCall, call_id: str) -> None:
+        """Log a call that has ended."""
+        took_s = seen.ended_at - seen.began_at
         is_fault = seen.code in FAULTS and not declared_name(seen.call.method, seen.error)
         level = logging.WARNING if is_fault else logging.INFO
         if not self._logger.isEnabledFor(level):
@@ -90,7 +122,7 @@ class AccessLog(Observer):
             "rpc_method": seen.call.method.path,
             "rpc_status_code": status,
             "peer": seen.peer,
-            "call_id": token,
+            "call_id": call_id,
             "duration_ms": round(took_s * 1000, 3),
             "request_bytes": seen.request_bytes,
             "reply_bytes": seen.reply_bytes,
@@ -109,7 +141,7 @@ class AccessLog(Observer):
         self._log(level, fields)
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """A server refused a request before there was a call."""
+        """A server has refused a request before it became a call."""
         fields = {
             "rpc_method": refused.path,
             "rpc_status_code": refused.code.name,
@@ -141,21 +173,45 @@ class AccessLog(Observer):
         }
 
 
-_USUAL = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+class _Sampled(Observer):
+    """Logs the calls that a log has chosen, and those that have failed."""
+
+    def __init__(self, log: AccessLog) -> None:
+        self._log = log
+        self.sides = log.sides
+
+    def skip(self, call: Call) -> Call | None:
+        """Whether it is told of a call only if that fails."""
+        return call if self._log.skips() else None
+
+    def skips_served(self, metadata: bytes) -> bool:
+        """The same for the compiled core."""
+        return self._log.skips()
+
+    def begin(self, seen: ObservedCall) -> Any:
+        """A call begins, or is about to fail."""
+        return self._log.call_id(seen.call)
+
+    def end(self, seen: ObservedCall, token: Any) -> None:
+        """It has ended."""
+        self._log.log(seen, token)
+
+
+_STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line for each record of the standard library's logging, with all its extra fields.
+    """Formats each record of the standard library's logging as a line of JSON, with all its extra fields.
 
         handler = logging.StreamHandler()
         handler.setFormatter(JsonFormatter())
         logging.basicConfig(level=logging.INFO, handlers=[handler])
 
-    What a handler of a call logs has that call's ``rpc_method``, and where there is an `AccessLog` its ``call_id``.
+    Records that the handler of a call logs also have its ``rpc_method``, and with an `AccessLog` its ``call_id``.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The record as it is written."""
+        """Format one record."""
         known: dict[str, Any] = {
             "time": f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(record.created))}.{int(record.msecs):03d}Z",
             "level": record.levelname,
@@ -165,10 +221,11 @@ class JsonFormatter(logging.Formatter):
         call = serving()
         if call is not None and not hasattr(record, "rpc_method"):
             known["rpc_method"] = call.method.path
-            if _call_id.get():
-                known["call_id"] = _call_id.get()
+            log = _access_log.get()
+            if log is not None:
+                known["call_id"] = log.call_id(call)
             known |= trace_of(call.metadata_bytes)
-        known |= {name: value for name, value in vars(record).items() if name not in _USUAL}
+        known |= {name: value for name, value in vars(record).items() if name not in _STANDARD_FIELDS}
         if record.exc_info:
             known["exception"] = self.formatException(record.exc_info)
         if record.stack_info:

@@ -1,7 +1,7 @@
-"""Counts calls, by method and outcome: an observer that adds a few numbers to each call and builds nothing.
+"""Counts calls by method and outcome. For each call it only adds a few numbers.
 
-What it has counted is made into `Measurement` when somebody asks. Names, units and labels follow the OpenTelemetry
-conventions for RPC; where these have none, the names begin with ``rpcfw``.
+`Measurement` objects are made of the counts when metrics are read. Names, units and labels follow the OpenTelemetry
+conventions for RPC; additional names begin with ``rpcfw``.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import Any
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import CallKind, MethodSpec
 from rpcfw.observer import CallCounter, ObservedCall, Observer, RefusedRequest, Side
-from rpcfw.telemetry.measurement import Distribution, Kind, Measurement, Point
+from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind, Point
 from rpcfw.telemetry.outcomes import OK, OTHER, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import service_of
 
 MAX_METHODS = 10_000
-"""A program calls declared methods, so this is a bound for the unforeseen only. What is over it counts as `OTHER`."""
+"""A safety limit, as a program only calls declared methods. Further methods count as `OTHER`."""
 
-_TRAFFIC = (  # bytes at servers alone: a look at the size of each message would make clients slower
+_TRAFFIC = (  # bytes only at servers: measuring each message would slow clients down
     ("request", "By", "Bytes of encoded arguments, streams included."),
     ("reply", "By", "Bytes of encoded results, streams included."),
     ("items_sent", "", "Items of streams that this side sent."),
@@ -29,13 +29,13 @@ _TRAFFIC = (  # bytes at servers alone: a look at the size of each message would
 
 
 class MethodCounts(CallCounter):
-    """What became of the calls of one method.
+    """The counts of one method.
 
     Attributes:
-        successes: how long calls without an error took, but for the quick ones.
-        failures: the same for the others, by code and declared error.
-        refused: those that no handler saw, by code.
-        streaming: calls in progress that have streams, whose items count already.
+        successes: durations of successful calls, except those counted by `CallCounter.quick`.
+        failures: durations of failed calls, by code and declared error.
+        refused: number of requests that reached no handler, by code.
+        streaming: calls with streams in progress, whose items are counted already.
     """
 
     __slots__ = (
@@ -61,9 +61,9 @@ class MethodCounts(CallCounter):
         self._moving = threading.Lock()
 
     def end_stream(self, seen: ObservedCall) -> None:
-        """Keep what a call with streams had, now that it has ended."""
+        """Add the final counts of a call with streams."""
         assert self.streaming is not None
-        with self._moving:  # a counter must not fall, not even while another thread reads it
+        with self._moving:  # so that a thread which reads the counters never sees them fall
             self._add(seen)
             self.streaming.discard(seen)
 
@@ -74,39 +74,39 @@ class MethodCounts(CallCounter):
         self.items_received += seen.items_received
 
     def outcome(self, code: Code, declared: str = "") -> Distribution:
-        """Of the calls that ended so."""
+        """The durations of failed calls with this code and error."""
         known = self.failures.get((code, declared))
         return self.failures.setdefault((code, declared), Distribution()) if known is None else known
 
     def refuse(self, code: Code) -> None:
-        """Count a request that no handler saw."""
+        """Count a request that reached no handler."""
         self.refused[code] = self.refused.get(code, 0) + 1
 
     def succeeded(self, took_s: float) -> None:
-        """A plain call has a result."""
+        """A plain call has succeeded."""
         self.successes.add(took_s)
 
     def all_successes(self) -> Distribution:
-        """How long calls without an error took."""
+        """The durations of all successful calls."""
         found = Distribution()
         found.buckets = [self.successes.buckets[0] + self.quick, *self.successes.buckets[1:]]
         found.total = self.successes.total + self.quick_s
         return found
 
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
-        """A plain call has none."""
+        """A plain call has failed."""
         self.outcome(code, declared_name(self.method, error)).add(took_s)
         if refused:
             self.refuse(code)
 
     @property
     def in_progress(self) -> int:
-        """Calls that have begun and not ended."""
+        """The number of calls in progress."""
         ended = sum(outcome.count for outcome in list(self.failures.values()))
         return max(0, self.begun - self.quick - self.successes.count - ended)
 
     def traffic(self) -> tuple[int, int, int, int]:
-        """Bytes of requests and replies, items sent and received, those of streams in progress included."""
+        """Bytes of requests and replies, and items sent and received, including streams in progress."""
         with self._moving:
             seen = (self, *(self.streaming or ()))
             return (
@@ -118,12 +118,12 @@ class MethodCounts(CallCounter):
 
 
 class CallMetrics(Observer):
-    """Counts the calls of one server, or those of clients that call the same one.
+    """Counts the calls of one server, or of all clients that call the same server.
 
     Args:
-        side: from where it sees them.
-        target: the address and port that the clients were given, by the names of the conventions; none where a
-            registry or a list has several, which are known by the name of the service.
+        side: whether it observes a server or clients.
+        target: the address and port of the server, as attributes; None for clients with several servers, whose calls
+            are labelled with the name of the service.
         on_first: called at the first call of each method.
     """
 
@@ -140,12 +140,12 @@ class CallMetrics(Observer):
         self.methods: dict[str, MethodCounts] = {}
 
     def counter(self, method: MethodSpec) -> CallCounter | None:
-        """What counts a method's calls, unless these have streams."""
+        """The counter for a method's calls; None if they have streams."""
         counts = self._of(method.path, method)
         return counts if counts.streaming is None else None
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call begins."""
+        """A call has begun."""
         counts = self._of(seen.call.method.path, seen.call.method)
         counts.begun += 1
         if counts.streaming is not None:
@@ -153,7 +153,7 @@ class CallMetrics(Observer):
         return counts
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """It has ended."""
+        """A call has ended."""
         counts: MethodCounts = token
         took_s = seen.ended_at - seen.began_at
         if seen.code is not None:
@@ -168,7 +168,7 @@ class CallMetrics(Observer):
             counts.end_stream(seen)
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """A server refused a request before there was a call."""
+        """A server has refused a request before it became a call."""
         counts = self._of(refused.path if refused.known else OTHER)
         counts.begun += 1
         counts.outcome(refused.code).add(0.0)
@@ -184,7 +184,7 @@ class CallMetrics(Observer):
         return counts
 
     def measure(self) -> Iterator[Measurement]:
-        """What it knows. May run in any thread."""
+        """The current counts. Any thread may call it."""
         side = self.side.value
         methods = [(self._about(path), counts) for path, counts in list(self.methods.items())]
         own = ["rpc.system.name", "rpc.method"]
@@ -192,7 +192,7 @@ class CallMetrics(Observer):
             own += ["server.address", "server.port"]
         yield Measurement(
             f"rpc.{side}.call.duration",
-            Kind.HISTOGRAM,
+            MetricKind.HISTOGRAM,
             "s",
             f"Duration of {'incoming' if self.side is Side.SERVER else 'outgoing'} calls.",
             (*own, "rpc.status_code", "error.type"),
@@ -200,9 +200,9 @@ class CallMetrics(Observer):
         )
         yield Measurement(
             f"rpcfw.{side}.calls_in_progress",
-            Kind.GAUGE,
+            MetricKind.GAUGE,
             "",
-            "Calls that have begun and not ended.",
+            "Calls in progress.",
             own,
             [Point(about, counts.in_progress) for about, counts in methods],
         )
@@ -211,12 +211,12 @@ class CallMetrics(Observer):
             if unit and self.side is Side.CLIENT:
                 continue
             points = [Point(about, known[index]) for about, streams, known in traffic if streams or unit]
-            yield Measurement(f"rpcfw.{side}.{name}", Kind.COUNTER, unit, description, own, points)
+            yield Measurement(f"rpcfw.{side}.{name}", MetricKind.COUNTER, unit, description, own, points)
         yield Measurement(
             f"rpcfw.{side}.refused_calls",
-            Kind.COUNTER,
+            MetricKind.COUNTER,
             "",
-            "Calls that no handler saw: bad arguments, a limit, an unknown method, or a middleware.",
+            "Calls that reached no handler: bad arguments, a limit, an unknown method, or a middleware.",
             (*own, "rpc.status_code"),
             [
                 Point({**about, "rpc.status_code": code.name}, number)

@@ -1,6 +1,6 @@
-"""Measurements as plain values, between what takes them and the systems that are told: Prometheus, OpenTelemetry.
+"""Metrics as plain values, independent of the systems that read them: Prometheus and OpenTelemetry.
 
-Names and units are those of OpenTelemetry, ``rpc.server.call.duration`` in ``s``; an exporter may write them otherwise.
+Names and units are those of OpenTelemetry, such as ``rpc.server.call.duration`` in ``s``. Exporters convert them.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 
 DURATIONS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
-"""The bounds that the conventions advise for the duration of calls."""
+"""The histogram bounds that the conventions recommend for the duration of calls."""
 
 
-class Kind(enum.Enum):
-    """How values of one measurement relate."""
+class MetricKind(enum.Enum):
+    """The kind of a metric."""
 
     COUNTER = "counter"
-    """It only grows."""
+    """A total that only grows."""
     GAUGE = "gauge"
-    """It is as it is now."""
+    """A current value."""
     HISTOGRAM = "histogram"
 
 
 class Distribution:
-    """How often values fell between the bounds.
+    """A histogram: counts the values between its bounds.
 
     Attributes:
-        bounds: upper ones, included; what is above the last has a bucket of its own.
-        buckets: one more than there are bounds.
+        bounds: upper bounds, inclusive. Larger values have one more bucket.
+        buckets: the number of values in each bucket; one more than there are bounds.
         total: the sum of all values.
     """
 
@@ -42,18 +42,18 @@ class Distribution:
 
     @property
     def count(self) -> int:
-        """How many values there were."""
+        """The number of values."""
         return sum(self.buckets)
 
     def add(self, value: float) -> None:
-        """Count a value."""
+        """Add a value."""
         self.buckets[bisect_left(self.bounds, value)] += 1
         self.total += value
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Point:
-    """One value, and what it is about: names of OpenTelemetry to texts or numbers."""
+    """One value with its attributes, whose names are OpenTelemetry's."""
 
     attributes: Mapping[str, str | int]
     value: float | Distribution
@@ -61,19 +61,19 @@ class Point:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Measurement:
-    """Everything known under one name.
+    """All values of one metric.
 
     Attributes:
-        name: with dots.
-        kind: how the values relate.
-        unit: as in UCUM: ``s``, ``By``, ``{call}``; empty for none.
-        description: a sentence.
-        labels: the names of all attributes that its points may have.
+        name: the name, with dots.
+        kind: counter, gauge or histogram.
+        unit: in UCUM notation: ``s``, ``By``, ``{call}``; empty for none.
+        description: one sentence.
+        labels: the names of all attributes that the points may have.
         points: the values.
     """
 
     name: str
-    kind: Kind
+    kind: MetricKind
     unit: str
     description: str
     labels: Sequence[str] = ()

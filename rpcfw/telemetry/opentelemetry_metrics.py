@@ -1,6 +1,6 @@
-"""The same metrics for OpenTelemetry: a producer that a reader of its SDK asks now and then.
+"""Exports the metrics to OpenTelemetry, as a `MetricProducer` that a reader of its SDK polls.
 
-The instruments of the API would cost each call several microseconds; the SDK takes what is counted already.
+Instruments of the API would cost several microseconds per call; this way the SDK reads finished counts.
 """
 
 # An optional extra may be missing:
@@ -25,11 +25,9 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from rpcfw.observer import Observer
-from rpcfw.telemetry.measurement import Distribution, Kind, Measurement
-from rpcfw.telemetry.store import Store
-
-SCHEMA_URL = "https://opentelemetry.io/schemas/1.45.0"
-"""The version of the conventions that names follow."""
+from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind
+from rpcfw.telemetry.outcomes import SCHEMA_URL
+from rpcfw.telemetry.store import MetricStore
 
 
 class OpenTelemetryMetrics(Observer, MetricProducer):
@@ -43,15 +41,15 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
     """
 
     def __init__(self) -> None:
-        self._store = Store()
+        self._store = MetricStore()
         self._started_at = time.time_ns()
 
     def attach(self, owner: Any) -> Observer:
-        """What is to see the calls of a server or a client."""
+        """The observer for a server or a client."""
         return self._store.attach(owner)
 
     def produce(self, timeout_millis: float = 10_000) -> Iterable[ScopeMetrics]:
-        """All metrics, for the reader."""
+        """All metrics, as the reader wants them."""
         now = time.time_ns()
         metrics = [self._metric(measurement, now) for measurement in self._store.measure()]
         return [ScopeMetrics(InstrumentationScope("rpcfw", schema_url=SCHEMA_URL), metrics, SCHEMA_URL)]
@@ -59,7 +57,7 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
     def _metric(self, measurement: Measurement, now: int) -> Metric:
         data: Sum | Gauge | Histogram
         total = AggregationTemporality.CUMULATIVE
-        if measurement.kind is Kind.HISTOGRAM:
+        if measurement.kind is MetricKind.HISTOGRAM:
             data = Histogram(list(self._distributions(measurement, now)), total)
         else:
             points = [
@@ -68,7 +66,9 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
                 if not isinstance(point.value, Distribution)
             ]
             data = (
-                Sum(points, total, is_monotonic=True) if measurement.kind is Kind.COUNTER else Gauge(points)
+                Sum(points, total, is_monotonic=True)
+                if measurement.kind is MetricKind.COUNTER
+                else Gauge(points)
             )
         return Metric(measurement.name, measurement.description, measurement.unit, data)
 

@@ -1,4 +1,4 @@
-"""What a call's end is called: the status and the type of error, as the conventions for RPC have them."""
+"""Names the outcome of a call, its status and type of error, by OpenTelemetry's conventions for RPC."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.interface import MethodSpec
 from rpcfw.observer import Side
 
+SCHEMA_URL = "https://opentelemetry.io/schemas/1.45.0"
+"""The version of the conventions that the names follow."""
 SYSTEM = "rpcfw"
 """The value of ``rpc.system.name``."""
 OTHER = "_OTHER"
-"""Stands for every method that a server does not have: strangers can name as many as they like."""
+"""Stands for all methods that a server does not have, since callers may send any number of names."""
 OK = "OK"
 
 FAULTS = frozenset(
@@ -22,18 +24,18 @@ FAULTS = frozenset(
         Code.DATA_LOSS,
     }
 )
-"""Codes that are a server's fault. The others tell a caller about its request; on its side each code is an error."""
+"""Codes that are errors of the server. For other codes, only the client counts the call as an error."""
 
 
 def declared_name(method: MethodSpec | None, error: BaseException | None) -> str:
-    """The class of the error that a call ended with, where the interface declares it; empty otherwise."""
+    """The class name of an error that the interface declares; empty for other errors."""
     if error is None or method is None or isinstance(error, RpcError):
         return ""
     return next((declared.__name__ for declared in method.raises if isinstance(error, declared)), "")
 
 
 def error_type(code: Code, side: Side, declared: str = "") -> str:
-    """The value of ``error.type``, empty where the side is not to call it an error."""
+    """The value of ``error.type``; empty when the outcome is no error on this side."""
     if side is Side.SERVER and (declared or code not in FAULTS):
         return ""
     return declared or code.name

@@ -1,4 +1,4 @@
-"""What servers and clients know of themselves: what runs against which limit, nodes, breakers, cluster events."""
+"""Metrics of servers and clients themselves: running handlers and limits, nodes, breakers, cluster events."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from rpcfw.client import Client
 from rpcfw.cluster.events import EventKind
 from rpcfw.cluster.node import Node
 from rpcfw.server import Server
-from rpcfw.telemetry.measurement import Kind, Measurement, Point
+from rpcfw.telemetry.measurement import Measurement, MetricKind, Point
 
 
 class Owners:
-    """The servers and clients of one process, as long as these are there."""
+    """The servers and clients of one process. They are weakly referenced."""
 
     def __init__(self) -> None:
         self._servers: weakref.WeakSet[Server] = weakref.WeakSet()
@@ -23,7 +23,7 @@ class Owners:
         self._past: Counter[EventKind] = Counter()
 
     def add(self, owner: Server | Client) -> None:
-        """Look at this one, too."""
+        """Include a server or client."""
         if isinstance(owner, Server):
             self._servers.add(owner)
         else:
@@ -31,7 +31,7 @@ class Owners:
             self._clients.append((weakref.ref(owner), owner.event_counts))
 
     def measure(self) -> Iterator[Measurement]:
-        """What is known of them."""
+        """The current metrics."""
         servers = list(self._servers)
         if servers:
             yield from _of_servers(servers)
@@ -41,7 +41,7 @@ class Owners:
             yield from self._of_clients(clients)
 
     def _settle(self) -> None:
-        """Keep what happened to clients that are gone: a counter never falls."""
+        """Keep the events of clients that are gone, as a counter must not fall."""
         for known, counts in self._clients:
             if known() is None:
                 _add(self._past, counts)
@@ -53,7 +53,7 @@ class Owners:
             _add(events, counts)
         yield Measurement(
             "rpcfw.client.cluster_events",
-            Kind.COUNTER,
+            MetricKind.COUNTER,
             "",
             "What happened to the nodes that clients know.",
             ("event",),
@@ -63,7 +63,7 @@ class Owners:
         states = Counter((node.registration.service, _state(node)) for node in nodes)
         yield Measurement(
             "rpcfw.client.nodes",
-            Kind.GAUGE,
+            MetricKind.GAUGE,
             "",
             "Nodes of each service: up, down, draining, or ejected because their calls fail.",
             ("service", "state"),
@@ -75,7 +75,7 @@ class Owners:
         )
         yield Measurement(
             "rpcfw.client.open_breakers",
-            Kind.GAUGE,
+            MetricKind.GAUGE,
             "",
             "Circuit breakers that do not let all calls pass, of nodes and of their methods.",
             points=[Point({}, sum(_open_breakers(node) for node in nodes))],
@@ -106,9 +106,19 @@ def _add(events: Counter[EventKind], counts: Mapping[tuple[EventKind, str], int]
 
 def _of_servers(servers: list[Server]) -> Iterator[Measurement]:
     for name, description, value in (
-        ("running", "Handlers that run now.", sum(server.running for server in servers)),
-        ("max_running", "How many may.", sum(server.limits.max_running for server in servers)),
-        ("connections", "Clients connected now.", sum(server.connections for server in servers)),
-        ("max_connections", "How many may be.", sum(server.limits.max_connections for server in servers)),
+        ("running", "Running handlers.", sum(server.running for server in servers)),
+        (
+            "max_running",
+            "The limit of running handlers.",
+            sum(server.limits.max_running for server in servers),
+        ),
+        ("connections", "Connected clients.", sum(server.connections for server in servers)),
+        (
+            "max_connections",
+            "The limit of connected clients.",
+            sum(server.limits.max_connections for server in servers),
+        ),
     ):
-        yield Measurement(f"rpcfw.server.{name}", Kind.GAUGE, "", description, points=[Point({}, value)])
+        yield Measurement(
+            f"rpcfw.server.{name}", MetricKind.GAUGE, "", description, points=[Point({}, value)]
+        )

@@ -1,4 +1,4 @@
-"""The page that Prometheus reads, ``/metrics`` over HTTP."""
+"""`MetricsPage` serves ``/metrics`` over HTTP for Prometheus."""
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
@@ -20,23 +20,23 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 SCRAPE_S = 15.0
-"""A reader may take this long: Prometheus itself gives up after 10 seconds."""
+"""The longest time for one request. Prometheus gives up after 10 seconds."""
 
 Gather = Callable[[], Awaitable[Iterable[Metric]]]
-"""Where the metrics of a page come from."""
+"""A function that collects the metrics of a page."""
 
 
 class MetricsPage:
-    """Serves all metrics of a registry of prometheus_client, the program's own included. Use it as ``async with``.
+    """Serves all metrics of a registry of prometheus_client, including the program's own. Use it as ``async with``.
 
         async with MetricsPage("127.0.0.1:9100"):
             ...
 
-    Everybody who can connect may read it: listen beyond loopback only where all may know.
+    It has no login: anybody who can connect can read it, so be careful with addresses other than loopback.
 
     Args:
         listen: host and port; port 0 asks for a free one.
-        registry: where the metrics are, or a function that gathers them.
+        registry: has the metrics; or a function that collects them.
 
     Raises:
         ValueError: `listen` is not a host and a port.
@@ -67,7 +67,7 @@ class MetricsPage:
         from aiohttp import web
 
         registry = self._registry
-        # on the loop, where nothing changes meanwhile; the text is made in a thread, as it takes longer
+        # Collected on the loop, where nothing changes meanwhile. Encoding takes longer and runs in a thread.
         found = list(await registry() if callable(registry) else registry.collect())
         wanted = frozenset(request.query.getall("name[]", ()))
         if wanted:
@@ -80,7 +80,7 @@ class MetricsPage:
 
 
 def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
-    """Of a metric what has one of these names; None where nothing has."""
+    """The part of a metric that has one of these names; None if there is none."""
     samples = [sample for sample in metric.samples if metric.name in names or sample.name in names]
     if not samples:
         return None
@@ -90,11 +90,11 @@ def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
 
 
 class _Found(Collector):
-    """Metrics that have been collected."""
+    """Metrics that have been collected already."""
 
     def __init__(self, metrics: Sequence[Metric]) -> None:
         self._metrics = metrics
 
     def collect(self) -> Iterable[Metric]:
-        """All of them."""
+        """The metrics."""
         return self._metrics

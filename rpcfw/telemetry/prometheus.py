@@ -1,4 +1,4 @@
-"""Metrics for Prometheus, through prometheus_client: the names that OpenTelemetry's are mapped to there."""
+"""Exports the metrics to Prometheus, through prometheus_client, with the usual mapping of OpenTelemetry's names."""
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
@@ -20,24 +20,24 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from rpcfw.observer import Observer
-from rpcfw.telemetry.measurement import Distribution, Kind, Measurement
-from rpcfw.telemetry.store import Store
+from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind
+from rpcfw.telemetry.store import MetricStore
 
 _UNITS = {"s": "seconds", "By": "bytes", "": ""}
 
 
 class PrometheusMetrics(Observer):
-    """Counts the calls of servers and clients, for a page that Prometheus reads.
+    """Counts the calls of servers and clients for Prometheus.
 
         metrics = PrometheusMetrics()
         async with rpcfw.serve(Shop(), observers=[metrics]) as server, MetricsPage("127.0.0.1:9100"):
             await server.wait_closed()
 
-    All of one registry count together, so it does not matter how many there are. The registry also tells how the
-    process does: processor time, memory, descriptors, the lag of its event loops and the pauses of its collector.
+    Several objects with the same registry share their counts. The registry also has metrics of the process: processor
+    time, memory, descriptors, the lag of its event loops and the pauses of its garbage collector.
 
     Args:
-        registry: where prometheus_client keeps metrics; by default its usual one.
+        registry: the registry of prometheus_client; by default its global one.
     """
 
     def __init__(self, registry: CollectorRegistry = REGISTRY) -> None:
@@ -45,17 +45,17 @@ class PrometheusMetrics(Observer):
         self._store = _store_of(registry)
 
     def attach(self, owner: Any) -> Observer:
-        """What is to see the calls of a server or a client."""
+        """The observer for a server or a client."""
         return self._store.attach(owner)
 
 
-_stores: weakref.WeakKeyDictionary[CollectorRegistry, Store] = weakref.WeakKeyDictionary()
+_stores: weakref.WeakKeyDictionary[CollectorRegistry, MetricStore] = weakref.WeakKeyDictionary()
 
 
-def _store_of(registry: CollectorRegistry) -> Store:
+def _store_of(registry: CollectorRegistry) -> MetricStore:
     store = _stores.get(registry)
     if store is None:
-        store = _stores[registry] = Store()
+        store = _stores[registry] = MetricStore()
         registry.register(_Exported(store))
         if registry is not REGISTRY:
             for collector in (PROCESS_COLLECTOR, PLATFORM_COLLECTOR, GC_COLLECTOR):
@@ -64,13 +64,13 @@ def _store_of(registry: CollectorRegistry) -> Store:
 
 
 class _Exported(Collector):
-    """What a store knows, as prometheus_client wants it."""
+    """Makes the metrics of a store available to prometheus_client."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: MetricStore) -> None:
         self._store = store
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing is asked for until there is something."""
+        """Nothing, so that registering does not collect metrics."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -80,12 +80,12 @@ class _Exported(Collector):
 
 
 def family_of(measurement: Measurement) -> Metric:
-    """A measurement as Prometheus has it: ``rpc.server.call.duration`` is ``rpc_server_call_duration_seconds``."""
+    """Convert a metric: ``rpc.server.call.duration`` becomes ``rpc_server_call_duration_seconds``."""
     name, unit = name_of(measurement.name), _UNITS[measurement.unit]
     labels = [name_of(label) for label in measurement.labels]
     make: Any = _FAMILIES[measurement.kind]
     family: Metric = make(name, measurement.description, labels=labels, unit=unit)
-    add: Any = family.add_metric  # type: ignore[attr-defined]  # each kind has its own
+    add: Any = family.add_metric  # type: ignore[attr-defined]  # each kind has its own signature
     for point in measurement.points:
         values = [str(point.attributes.get(label, "")) for label in measurement.labels]
         if isinstance(point.value, Distribution):
@@ -96,18 +96,18 @@ def family_of(measurement: Measurement) -> Metric:
 
 
 _FAMILIES = {
-    Kind.COUNTER: CounterMetricFamily,
-    Kind.GAUGE: GaugeMetricFamily,
-    Kind.HISTOGRAM: HistogramMetricFamily,
+    MetricKind.COUNTER: CounterMetricFamily,
+    MetricKind.GAUGE: GaugeMetricFamily,
+    MetricKind.HISTOGRAM: HistogramMetricFamily,
 }
 
 
 def name_of(name: str) -> str:
-    """A name of OpenTelemetry as Prometheus has it."""
+    """Convert a name of OpenTelemetry to Prometheus's form."""
     return name.replace(".", "_")
 
 
 def _buckets(value: Distribution) -> list[tuple[str, float]]:
-    """How many values were up to each bound, whatever is counted meanwhile."""
+    """The cumulative counts by upper bound, from one copy, as other threads may add values."""
     bounds = [*(str(float(bound)) for bound in value.bounds), "+Inf"]
     return list(zip(bounds, itertools.accumulate(list(value.buckets)), strict=True))

@@ -1,7 +1,6 @@
-"""How the process does that serves or calls: the lag of its event loops, their tasks, the collector's pauses.
+"""Metrics of the process: the lag of its event loops, their tasks, and the pauses of the garbage collector.
 
-Processor time, memory and descriptors are left to the libraries that have them already: prometheus_client, and
-OpenTelemetry's instrumentation of the system.
+prometheus_client and OpenTelemetry's system instrumentation already have processor time, memory and descriptors.
 """
 
 from __future__ import annotations
@@ -13,16 +12,16 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from rpcfw.telemetry.measurement import Distribution, Kind, Measurement, Point
+from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind, Point
 
 INTERVAL_S = 0.25
-"""How often a loop is looked at; a shorter block may fall between two looks."""
+"""Interval between two measurements of a loop. Shorter blocks may go unnoticed."""
 LAGS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 PAUSES_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
 
 
 class LoopLag:
-    """Measures how late the timers of a loop are, as long as somebody has this object."""
+    """Measures how late the timers of a loop fire, until this object is garbage collected."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, lags: Distribution) -> None:
         self.loop = loop
@@ -33,22 +32,22 @@ class LoopLag:
     def _arm(self) -> None:
         self._due_at = self.loop.time() + INTERVAL_S
         known: weakref.ref[LoopLag] = weakref.ref(self)
-        self.loop.call_at(self._due_at, _look, known)
+        self.loop.call_at(self._due_at, _on_timer, known)
 
     def measure(self) -> None:
-        """A timer has fired."""
+        """The timer has fired: record its delay and set it again."""
         self._lags.add(max(0.0, self.loop.time() - self._due_at))
         self._arm()
 
 
-def _look(lag: weakref.ref[LoopLag]) -> None:
+def _on_timer(lag: weakref.ref[LoopLag]) -> None:
     known = lag()
     if known is not None:
         known.measure()
 
 
 class PauseMeter:
-    """Measures how long the garbage collector stops this process, from `start` to the end of the object."""
+    """Measures the pauses of the garbage collector, from `start` until this object is garbage collected."""
 
     def __init__(self) -> None:
         self.pauses = [Distribution(PAUSES_S) for _ in gc.get_threshold()]
@@ -56,35 +55,35 @@ class PauseMeter:
         self._started = False
 
     def start(self) -> None:
-        """Measure from now on."""
+        """Begin to measure."""
         if self._started:
             return
         self._started = True
         known = weakref.ref(self)
 
-        def hear(phase: str, info: dict[str, Any]) -> None:
+        def on_collection(phase: str, info: dict[str, Any]) -> None:
             meter = known()
             if meter is not None:
-                meter.hear(phase, info["generation"])
+                meter.on_collection(phase, info["generation"])
 
-        gc.callbacks.append(hear)
-        weakref.finalize(self, _forget, hear)
+        gc.callbacks.append(on_collection)
+        weakref.finalize(self, _forget, on_collection)
 
-    def hear(self, phase: str, generation: int) -> None:
-        """The collector begins or ends."""
+    def on_collection(self, phase: str, generation: int) -> None:
+        """The garbage collector begins or ends a run."""
         if phase == "start":
             self._began_at = time.perf_counter()
         elif self._began_at and generation < len(self.pauses):
             self.pauses[generation].add(time.perf_counter() - self._began_at)
 
 
-def _forget(hear: Any) -> None:
-    if hear in gc.callbacks:
-        gc.callbacks.remove(hear)
+def _forget(on_collection: Any) -> None:
+    if on_collection in gc.callbacks:
+        gc.callbacks.remove(on_collection)
 
 
 class Runtime:
-    """Everything known of the process."""
+    """The metrics of the process."""
 
     def __init__(self) -> None:
         self._lags = Distribution(LAGS_S)
@@ -92,7 +91,7 @@ class Runtime:
         self._pauses = PauseMeter()
 
     def watch_loop(self) -> None:
-        """Look at the running loop from now on, if nobody does."""
+        """Measure the running loop from now on."""
         loop = asyncio.get_running_loop()
         if id(loop) not in self._loops:
             self._loops = {key: lag for key, lag in self._loops.items() if not lag.loop.is_closed()}
@@ -100,25 +99,25 @@ class Runtime:
             self._pauses.start()
 
     def measure(self) -> Iterator[Measurement]:
-        """What it knows. May run in any thread."""
+        """The current metrics. Any thread may call it."""
         loops = [lag.loop for lag in list(self._loops.values()) if not lag.loop.is_closed()]
         yield Measurement(
             "rpcfw.event_loop.lag",
-            Kind.HISTOGRAM,
+            MetricKind.HISTOGRAM,
             "s",
-            f"How late timers fired, looked at each {INTERVAL_S:g} s: while a loop lags, calls wait.",
+            f"How late timers fired, measured every {INTERVAL_S:g} s: while a loop lags, calls wait.",
             points=[Point({}, self._lags)],
         )
         yield Measurement(
             "rpcfw.event_loop.tasks",
-            Kind.GAUGE,
+            MetricKind.GAUGE,
             "",
             "Tasks that have not ended.",
             points=[Point({}, sum(len(asyncio.all_tasks(loop)) for loop in loops))],
         )
         yield Measurement(
             "rpcfw.gc.pause",
-            Kind.HISTOGRAM,
+            MetricKind.HISTOGRAM,
             "s",
             "How long the garbage collector stopped the process.",
             ("cpython.gc.generation",),

@@ -1,4 +1,4 @@
-"""All that one process measures, for one exporter: it gives each server and client an observer of its own."""
+"""`MetricStore` has all metrics of a process for one exporter, and makes the observer of each server and client."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from rpcfw.telemetry.runtime import Runtime
 from rpcfw.telemetry.targets import target_of
 
 MAX_TARGETS = 1000
-"""So many addresses that clients were given are told apart; calls to further ones count for their service."""
+"""The number of server addresses with their own metrics. Calls to further ones are labelled with their service."""
 
 
-class Store:
-    """Counts calls of servers and clients, and knows how they and the process do."""
+class MetricStore:
+    """Collects the metrics of calls, of servers and clients, and of the process."""
 
     def __init__(self) -> None:
         self.runtime = Runtime()
@@ -29,12 +29,12 @@ class Store:
         self._counters: dict[tuple[object, ...], CallMetrics] = {}
 
     def attach(self, owner: Server | Client) -> Observer:
-        """What is to see the calls of an owner. One that is known already is counted once."""
+        """The observer for a server or client. One that is attached again is not counted twice."""
         if owner in self._known:
             return _Idle()
         self._known.add(owner)
         self._owners.add(owner)
-        with contextlib.suppress(RuntimeError):  # there is no loop yet; the first call will have one
+        with contextlib.suppress(RuntimeError):  # no loop is running yet; the first call starts it
             self.runtime.watch_loop()
         if isinstance(owner, Server):
             return self._counter(Side.SERVER, None)
@@ -42,7 +42,7 @@ class Store:
         return self._counter(Side.CLIENT, target if len(self._counters) < MAX_TARGETS else None)
 
     def measure(self) -> Iterator[Measurement]:
-        """Everything that is known, each name once."""
+        """All metrics, one `Measurement` for each name."""
         found: dict[str, Measurement] = {}
         for counter in list(self._counters.values()):
             for measurement in counter.measure():
@@ -68,6 +68,6 @@ class Store:
 
 
 class _Idle(Observer):
-    """Sees nothing, and costs nothing."""
+    """Observes nothing and costs nothing."""
 
     sides = ()

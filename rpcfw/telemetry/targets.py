@@ -1,7 +1,8 @@
-"""Where a call goes and where it came from, by the names of the conventions."""
+"""The attributes for the two ends of a call, by OpenTelemetry's conventions."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 
 from rpcfw.client import Client
@@ -11,7 +12,7 @@ Attributes = Mapping[str, str | int]
 
 
 def target_of(client: Client) -> Attributes | None:
-    """The only server that a client calls, as it was told; None where a registry or a list has several."""
+    """The address of the only server that a client calls; None when it uses a registry or several servers."""
     nodes = client.nodes
     if len(nodes) != 1 or isinstance(nodes[0], Node):
         return None
@@ -21,12 +22,13 @@ def target_of(client: Client) -> Attributes | None:
 
 
 def service_of(path: str) -> Attributes:
-    """What stands for the servers of a method whose addresses a registry or a list has: the name of the service."""
+    """The attribute for clients with several servers: the name of the service in place of an address."""
     return {"server.address": path.rpartition("/")[0]}
 
 
+@functools.lru_cache(maxsize=1000)
 def peer_of(peer: str) -> Attributes:
-    """The other end of a connection: ``tcp://10.0.0.1:7000`` on the client, ``10.0.0.1:5000`` on the server."""
+    """The attributes of a peer, given as ``tcp://10.0.0.1:7000`` on a client or ``10.0.0.1:5000`` on a server."""
     scheme, found, rest = peer.partition("://")
     place = (rest if found else peer).partition(" ")[0]  # after a space there is the subject of a certificate
     host, colon, port = place.rpartition(":")

@@ -1,4 +1,4 @@
-"""The trace that a call belongs to, for logs: as OpenTelemetry knows it, or as the caller told it."""
+"""The trace that a call belongs to, for logs: from OpenTelemetry if it is used, otherwise from the call's metadata."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import sys
 from collections.abc import Mapping
 
 _TOLD = re.compile(rb"\xabtraceparent\xd9[\x37-\x7f][0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]{2}")
-"""W3C's traceparent within metadata, which are a msgpack map."""
+"""W3C's traceparent in packed metadata, which are a msgpack map."""
 
 
 def trace_of(metadata: bytes) -> Mapping[str, str]:
-    """``trace_id`` and ``span_id`` of the running span, else of the caller's; nothing where there is no trace.
+    """``trace_id`` and ``span_id`` of the current span, or else of the caller's; empty without a trace.
 
     Args:
-        metadata: of the call, as they cross the wire.
+        metadata: the call's packed metadata.
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is not None:

@@ -1,7 +1,8 @@
-"""Traces through OpenTelemetry's API: a span for each call, for each attempt at it, and for each call served.
+"""`Tracing` makes OpenTelemetry spans: for each call of a client, each retry and hedge, and each call a server handles.
 
-Only the API is needed: what becomes of spans is up to the SDK that a program sets up. The context travels by the
-program's propagator, which is W3C's traceparent, tracestate and baggage by default.
+It only needs OpenTelemetry's API; the program sets up an SDK that exports the spans. The program's propagator writes
+the context into the metadata, by default as W3C's traceparent, tracestate and baggage. Most calls are not sampled, so
+`skip` makes these fast (`unsampled`).
 """
 
 # An optional extra may be missing:
@@ -9,60 +10,75 @@ program's propagator, which is W3C's traceparent, tracestate and baggage by defa
 from __future__ import annotations
 
 import copy
+import math
 import re
+import sys
 from typing import Any
 
 import msgspec
 from opentelemetry import propagate, trace
 from opentelemetry.context import Context
 from opentelemetry.propagators.textmap import TextMapPropagator
-from opentelemetry.trace import Span, SpanKind, Status, StatusCode, Tracer, TracerProvider
+from opentelemetry.trace import (
+    NonRecordingSpan,
+    Span,
+    SpanKind,
+    Status,
+    StatusCode,
+    TraceFlags,
+    Tracer,
+    TracerProvider,
+)
 
-from rpcfw.call import Call, pack_metadata
-from rpcfw.chance import new_rng
+from rpcfw.argument_checks import check_number
+from rpcfw.call import Call
 from rpcfw.client import Client
+from rpcfw.core import SkippedCalls
 from rpcfw.errors import Code, RpcError
-from rpcfw.mistakes import check_number
+from rpcfw.metadata import pack_metadata
 from rpcfw.observer import ObservedCall, Observer, Side
-from rpcfw.telemetry.outcomes import OK, SYSTEM, declared_name, error_type
+from rpcfw.rng import new_rng
+from rpcfw.telemetry.outcomes import OK, SCHEMA_URL, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import Attributes, peer_of, service_of, target_of
 from rpcfw.telemetry.unsampled import (
     SPAN_KEY,
+    VARIABLE,
     UnsampledSpan,
     current_context,
     enter_context,
     joined,
     packed_from,
+    sampled_in,
     unsampled_in,
     unsampled_root,
 )
 
-SCHEMA_URL = "https://opentelemetry.io/schemas/1.45.0"
-"""The version of the conventions that names follow."""
 _W3C = frozenset({"traceparent", "tracestate", "baggage"})
 _BY_PARENT = ("remoteParentNotSampled:AlwaysOffSampler", "localParentNotSampled:AlwaysOffSampler")
-"""What the description of a sampler has that samples no call of a trace which is not sampled."""
+"""Parts in the description of a sampler that leaves out all calls of an unsampled trace."""
 _OF_ROOTS = re.compile(
     r"ParentBased\{root:TraceIdRatioBased\{([0-9.e-]+)\},remoteParentSampled:AlwaysOnSampler,"
 )
-"""The same of the usual sampler, with the share of traces that it samples."""
+"""The description of the usual sampler, with the share of traces that it samples."""
 
 
 class Tracing(Observer):
-    """Makes a span of each call of a client, of each attempt at it, and of each call that a server handles.
+    """Makes a span for each call of a client, each retry and hedge, and each call that a server handles.
 
         trace.set_tracer_provider(TracerProvider())
         rpcfw.serve(Shop(), observers=[Tracing()])
         rpcfw.connect("tcp://127.0.0.1:7000", observers=[Tracing()])
 
-    They are one trace over all hops, and spans that a handler makes are children of its call's.
+    All hops of a call belong to one trace. Spans that a handler makes are children of the span of its call.
 
     Args:
-        tracer_provider: makes the spans; by default the program's global one.
-        propagator: writes and reads the context in metadata; by default the global one.
-        sample_ratio: the share of the traces beginning here that the SDK is asked to sample, from 0 to 1. None leaves
-            all to its sampler.
+        tracer_provider: makes the spans; by default the global one.
+        propagator: writes the context into metadata and reads it; by default the global one.
+        sample_ratio: the share of new traces that are passed to the SDK's sampler, from 0 to 1. None passes all.
     """
+
+    is_told_once = True
+    """It need not be told of the first attempt at a plain call, unless that fails: see `quick_looks`."""
 
     def __init__(
         self,
@@ -82,32 +98,35 @@ class Tracing(Observer):
         self._random = self._rng.random
         self._unsampled = unsampled_root(self._rng)  # for all traces that are left out here
         self._left_out = Context({SPAN_KEY: UnsampledSpan(self._unsampled)})
-        self._last_told, self._last_context = b"-", Context()  # of a caller whose trace is not sampled
+        # Of the last caller with an unsampled trace.
+        self._last_metadata, self._last_context = b"-", Context()
         self._tracer: Tracer | None = None
         self._given = propagator
         self._is_w3c = self._follows_parents = self._is_quick = False
         self._ratio = 1.0 if sample_ratio is None else sample_ratio
         self.target: Attributes | None = None
+        self.skipped_calls = SkippedCalls()
 
     def attach(self, owner: Any) -> Observer:
-        """What is to see the calls of a server or a client."""
+        """The observer for a server or a client."""
         if not isinstance(owner, Client):
             return self
-        own = Tracing(self._provider, propagator=self._given, sample_ratio=self._given_ratio)
+        own = copy.copy(self)  # of the same class, which may be a program's own
+        Tracing.__init__(own, self._provider, propagator=self._given, sample_ratio=self._given_ratio)
         own.target = target_of(owner)
         return own
 
     def skip(self, call: Call) -> Call | None:
-        """Pass over the calls of a trace that is not sampled, but let those know whom they reach."""
+        """Make no span for calls of an unsampled trace, but pass the trace on to the servers they call."""
         metadata = call.metadata_bytes
-        if call.exchange is not None:
-            if metadata != self._last_told:
-                return self._skip_served(call, metadata)
-            enter_context(self._last_context)  # as for most calls, where most are not sampled
-            return call
+        if call.server_context is not None:
+            return call if self.skips_served(metadata) else None
+        skipped = self.skipped_calls
         if self._is_quick and not metadata and not current_context():
-            if self._random() < self._ratio:
+            if not skipped.left:
+                skipped.left = self._until_sampled()
                 return None
+            skipped.left -= 1
             return Call(
                 call.method,
                 call.arguments,
@@ -120,62 +139,72 @@ class Tracing(Observer):
             )
         if self._tracer is None:
             self._set_up()
-        if metadata and unsampled_in(metadata) is not None:  # it is an attempt at a call that was passed over
+        if metadata and unsampled_in(metadata) is not None:  # an attempt of a call that was skipped
             return call
         context = current_context()
         parent = context.get(SPAN_KEY)
         if not isinstance(parent, Span):
-            if not self._is_left_out():
+            if not self._is_unsampled():
                 return None
             parent = UnsampledSpan(self._unsampled)
-        elif not isinstance(parent, UnsampledSpan):  # of the program's own
+        elif not isinstance(parent, UnsampledSpan):  # a span of the program's own
             ids = parent.get_span_context()
             if not self._follows_parents or not ids.is_valid or ids.trace_flags.sampled or ids.trace_state:
                 return None
-            parent = UnsampledSpan(packed_from(ids))
-        told = joined(metadata, parent.packed) if metadata else parent.packed
+            parent = UnsampledSpan(packed_from(ids, ids.trace_flags & TraceFlags.SAMPLED))
+        packed = joined(metadata, parent.packed) if metadata else parent.packed
         if not self._is_w3c or context.keys() - {SPAN_KEY}:  # there is more to send, such as baggage
-            told = pack_metadata({**call.metadata, **self._written(Context({**context, SPAN_KEY: parent}))})
-        return msgspec.structs.replace(call, metadata_bytes=told)
+            packed = pack_metadata(
+                {**call.metadata, **self._injected(Context({**context, SPAN_KEY: parent}))}
+            )
+        return msgspec.structs.replace(call, metadata_bytes=packed)
 
-    def _skip_served(self, call: Call, metadata: bytes) -> Call | None:
+    def skips_served(self, metadata: bytes) -> bool:
+        """Whether a server makes no span for a call with these metadata. Called in the context of its handler."""
+        if metadata == self._last_metadata:  # the usual case when few traces are sampled
+            enter_context(self._last_context)
+            return True
         if self._tracer is None:
             self._set_up()
         if not metadata:
-            if not self._is_left_out():
-                return None
-            enter_context(self._left_out)
-            return call
-        told = unsampled_in(metadata) if self._is_w3c and self._follows_parents else None
-        if told is None:
-            return None
-        self._last_told, self._last_context = metadata, Context({SPAN_KEY: UnsampledSpan(told)})
+            is_skipped = self._is_unsampled()
+            if is_skipped:
+                enter_context(self._left_out)
+            return is_skipped
+        packed = unsampled_in(metadata) if self._is_w3c and self._follows_parents else None
+        if packed is None:
+            return False
+        self._last_metadata, self._last_context = metadata, Context({SPAN_KEY: UnsampledSpan(packed)})
         enter_context(self._last_context)
-        return call
+        return True
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call, or an attempt at one, begins."""
+        """Start the span of a call or of an attempt."""
         if self._tracer is None:
             self._set_up()
         return self._serve(seen) if seen.side is Side.SERVER else self._call(seen, current_context())
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """It has ended."""
+        """End the span."""
+        code = seen.code
+        if seen.number == 1 and code is not None:
+            what = {"rpcfw.attempt": 1, "rpc.status_code": code.name, **peer_of(seen.peer)}
+            trace.get_current_span(current_context()).add_event("attempt failed", what)
         if token is None:
             return
-        code = seen.code
         span: Span = token
-        about: dict[str, str | int] = {"rpc.status_code": OK if code is None else code.name}
-        if seen.side is not Side.SERVER:
-            about |= peer_of(seen.peer)
+        span.set_attribute("rpc.status_code", OK if code is None else code.name)
+        if seen.side is not Side.SERVER and seen.peer:
+            span.set_attributes(peer_of(seen.peer))
         if seen.items_sent or seen.items_received:
-            about |= {"rpcfw.items_sent": seen.items_sent, "rpcfw.items_received": seen.items_received}
-        span.set_attributes(about)
+            span.set_attributes(
+                {"rpcfw.items_sent": seen.items_sent, "rpcfw.items_received": seen.items_received}
+            )
         if code is not None:
-            self._tell_error(seen, span, code)
+            self._record_error(seen, span, code)
         span.end()
 
-    def _tell_error(self, seen: ObservedCall, span: Span, code: Code) -> None:
+    def _record_error(self, seen: ObservedCall, span: Span, code: Code) -> None:
         declared, error = declared_name(seen.call.method, seen.error), seen.error
         problem = error_type(code, seen.side, declared)
         if not problem:
@@ -187,74 +216,110 @@ class Tracing(Observer):
             span.record_exception(error)
 
     def _set_up(self) -> None:
-        """At the first call: a program may set up OpenTelemetry after it has made its clients."""
+        """Read OpenTelemetry's settings at the first call: a program may set it up after it has made its clients."""
         propagator = self._given or propagate.get_global_textmap()
         self._propagator = propagator
         self._is_w3c = "traceparent" in propagator.fields and propagator.fields <= _W3C
         self._tracer = tracer = trace.get_tracer("rpcfw", None, self._provider, SCHEMA_URL)
-        sampler = getattr(tracer, "sampler", None)  # the SDK's have one
+        sampler = getattr(tracer, "sampler", None)  # the SDK's tracers have one
         described = sampler.get_description() if sampler is not None else ""
         self._follows_parents = all(part in described for part in _BY_PARENT)
-        told = _OF_ROOTS.match(described)
-        if told is not None and self._follows_parents and self._sample_ratio is None:
+        packed = _OF_ROOTS.match(described)
+        if packed is not None and self._follows_parents and self._sample_ratio is None:
             from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased
 
-            # The same chance is drawn here, a hundred times faster; what is drawn is then sampled without asking.
-            self._sample_ratio = self._ratio = float(told[1])
+            # Decide here with the same probability, which is a hundred times faster, and let the SDK sample the rest
+            # always.
+            self._sample_ratio = self._ratio = float(packed[1])
             sure: Any = copy.copy(tracer)
             sure.sampler = ParentBased(ALWAYS_ON)
             self._tracer = sure
         self._is_quick = self._is_w3c and self._sample_ratio is not None
+        if self._is_quick and VARIABLE is not None:
+            skipped = self.skipped_calls
+            skipped.metadata, skipped.variable, skipped.left = (
+                self._unsampled,
+                VARIABLE,
+                self._until_sampled(),
+            )
 
-    def _is_left_out(self) -> bool:
+    def _until_sampled(self) -> int:
+        """How many traces that begin here are left out before the next one that is not.
+
+        To draw this number is the same as to draw for each of them.
+        """
+        if not 0 < self._ratio < 1:
+            return 0 if self._ratio else sys.maxsize
+        return min(int(math.log(1 - self._random()) / math.log1p(-self._ratio)), sys.maxsize)
+
+    def _is_unsampled(self) -> bool:
         return self._sample_ratio is not None and self._random() >= self._sample_ratio
 
     # a server's calls
 
     def _serve(self, seen: ObservedCall) -> Span | None:
-        context = Context()  # not the current one, which may be that in which the server was started
-        if seen.call.metadata_bytes:
+        context = Context()  # not the current one, which may be that of the code that started the server
+        metadata = seen.call.metadata_bytes
+        caller = sampled_in(metadata) if metadata and self._is_w3c else None
+        if caller is not None:
+            context = Context({SPAN_KEY: NonRecordingSpan(caller)})
+        elif metadata:
             assert self._propagator is not None
             carrier = {name: value for name, value in seen.call.metadata.items() if isinstance(value, str)}
             context = self._propagator.extract(carrier, context)
-            if SPAN_KEY not in context and self._is_left_out():
+            if SPAN_KEY not in context and self._is_unsampled():
                 enter_context(Context({**context, SPAN_KEY: UnsampledSpan(self._unsampled)}))
                 return None
-        about = {"rpc.system.name": SYSTEM, "rpc.method": seen.call.method.path, **peer_of(seen.peer)}
-        return self._start(seen.call.method.path, context, SpanKind.SERVER, about)
+        path = seen.call.method.path
+        return self._start(seen, path, context, SpanKind.SERVER, {"rpc.method": path})
 
     # a client's calls
 
     def _call(self, seen: ObservedCall, context: Context) -> Any:
+        if seen.number == 1:  # the call's own span stands for it
+            self._send(seen)
+            return None
         path = seen.call.method.path
-        about: dict[str, str | int] = {"rpc.system.name": SYSTEM, "rpc.method": path}
-        about |= self.target or service_of(path)
+        about: dict[str, str | int] = {"rpc.method": path, **(self.target or service_of(path))}
         if seen.number:
             path, about["rpcfw.attempt"] = f"{path} attempt", seen.number
-        span = self._start(path, context, SpanKind.CLIENT, about)
-        if seen.number:
-            written = self._written(current_context())
-            if written:
-                seen.send_metadata(written)
+        span = self._start(seen, path, context, SpanKind.CLIENT, about)
+        if seen.number or seen.peer:  # a call that has its server already is its first attempt as well
+            self._send(seen)
         return span
 
-    def _written(self, context: Context) -> dict[str, str]:
-        """A context as the propagator writes it, by names that metadata may have."""
+    def _send(self, seen: ObservedCall) -> None:
+        """Have an attempt tell the server of the current span."""
+        context = current_context()
+        if self._is_w3c and len(context) == 1 and SPAN_KEY in context:
+            ids = trace.get_current_span(context).get_span_context()
+            if ids.is_valid and not ids.trace_state:
+                seen.send_packed(packed_from(ids, ids.trace_flags))
+                return
+        written = self._injected(context)
+        if written:
+            seen.send_metadata(written)
+
+    def _injected(self, context: Context) -> dict[str, str]:
+        """A context in the propagator's form, with lower-case names as metadata need them."""
         assert self._propagator is not None
         carrier: Any = {}
         self._propagator.inject(carrier, context)
         return {name.lower(): value for name, value in carrier.items()}
 
-    def _start(self, name: str, context: Context, kind: SpanKind, about: Attributes) -> Span | None:
-        """A span that is the current one from now on; None where nobody records it."""
+    def _start(
+        self, seen: ObservedCall, name: str, context: Context, kind: SpanKind, about: Attributes
+    ) -> Span | None:
+        """Start a span and make it the current one. None if it is not recorded."""
         assert self._tracer is not None
+        about = {"rpc.system.name": SYSTEM, **about, **peer_of(seen.peer)}
         span = self._tracer.start_span(name, context, kind, about)
         if span.is_recording():
-            enter_context(trace.set_span_in_context(span, context))
+            enter_context(Context({**context, SPAN_KEY: span}))
             return span
         ids = span.get_span_context()
         if ids.is_valid and not ids.trace_state and self._is_w3c and self._follows_parents:
-            span = UnsampledSpan(packed_from(ids))
+            span = UnsampledSpan(packed_from(ids, ids.trace_flags & TraceFlags.SAMPLED))
         enter_context(trace.set_span_in_context(span, context))
         return None
 

@@ -1,4 +1,4 @@
-"""Traces that are not sampled, for next to nothing: their traceparent is passed on as the bytes that came."""
+"""Passes unsampled traces on at almost no cost: their traceparent is copied as bytes, without decoding it."""
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import random
+import re
 from collections.abc import Callable
 
 from opentelemetry.context import Context, attach, get_current
@@ -14,53 +15,54 @@ from opentelemetry.trace import (
     NonRecordingSpan,
     SpanContext,
     TraceFlags,
-    format_span_id,
-    format_trace_id,
     set_span_in_context,
 )
 
-from rpcfw.call import pack_metadata, unpack_metadata
+from rpcfw.metadata import pack_metadata, unpack_metadata
 
 _VALUE_BYTES = 55
 HEAD = b"\xabtraceparent\xd9" + bytes([_VALUE_BYTES])
-"""How the entry of a traceparent of today's version begins in metadata, which are a msgpack map."""
+"""The beginning of a traceparent entry (version 00) in packed metadata, which are a msgpack map."""
 _ENTRY_BYTES = len(HEAD) + _VALUE_BYTES
+_TRACEPARENT = re.compile(re.escape(HEAD) + rb"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
 _SAMPLED = frozenset(b"13579bdf")
-"""Last digits of the flags of a trace that is sampled."""
+"""The last digit of the flags of a sampled trace."""
 SPAN_KEY = next(iter(set_span_in_context(NonRecordingSpan(SpanContext(0, 0, False)), Context())))
-"""Where a context of OpenTelemetry has its span."""
+"""The key of the span in a context of OpenTelemetry."""
 
 
-def _reader_and_writer() -> tuple[Callable[[], Context], Callable[[Context], object]]:
-    """What gets and sets OpenTelemetry's current context.
+def _find_variable() -> contextvars.ContextVar[Context] | None:
+    """The context variable in which OpenTelemetry keeps its current context.
 
-    That is a context variable, found by what is put there. Its own functions take three calls to get to it.
+    Its own functions need three calls to get to it.
     """
     mark = Context()
     attach(mark)
     found = [variable for variable, value in contextvars.copy_context().items() if value is mark]
     if len(found) == 1:
-        with contextlib.suppress(LookupError):  # it has to have a default
+        with contextlib.suppress(LookupError):  # only if it has a default
             contextvars.Context().run(found[0].get)
-            return found[0].get, found[0].set
-    return get_current, attach
+            return found[0]
+    return None
 
 
-current_context, enter_context = contextvars.Context().run(_reader_and_writer)
+VARIABLE = contextvars.Context().run(_find_variable)
+current_context: Callable[[], Context] = get_current if VARIABLE is None else VARIABLE.get
+enter_context: Callable[[Context], object] = attach if VARIABLE is None else VARIABLE.set
 
 
 class UnsampledSpan(NonRecordingSpan):
-    """Stands for the caller's span, or for one that nobody made.
+    """Stands for the caller's unsampled span, or for one that was never made.
 
     Attributes:
-        packed: metadata with nothing but its traceparent.
+        packed: packed metadata that contain only its traceparent.
     """
 
     def __init__(self, packed: bytes) -> None:
         self.packed = packed
 
     def get_span_context(self) -> SpanContext:
-        """Its ids, which hardly anybody asks for."""
+        """Its IDs, which are only parsed when a program needs them."""
         _, trace_id, span_id, _ = self.packed[-_VALUE_BYTES:].split(b"-")
         return SpanContext(int(trace_id, 16), int(span_id, 16), is_remote=True)
 
@@ -68,20 +70,18 @@ class UnsampledSpan(NonRecordingSpan):
         return f"UnsampledSpan({self.packed[-_VALUE_BYTES:].decode()})"
 
 
-def packed_from(span: SpanContext) -> bytes:
-    """The metadata that tell others of a span."""
-    flags = span.trace_flags & TraceFlags.SAMPLED
-    told = f"00-{format_trace_id(span.trace_id)}-{format_span_id(span.span_id)}-{flags:02x}"
-    return b"\x81" + HEAD + told.encode()
+def packed_from(span: SpanContext, flags: int) -> bytes:
+    """The packed metadata with the traceparent of a span, in the format of W3C."""
+    return b"\x81%b00-%032x-%016x-%02x" % (HEAD, span.trace_id, span.span_id, flags)
 
 
 def unsampled_root(rng: random.Random) -> bytes:
-    """The metadata of a new trace that is not sampled."""
+    """The packed metadata of a new, unsampled trace."""
     return b"\x81%b00-%032x-%016x-00" % (HEAD, rng.getrandbits(128) | 1, rng.getrandbits(64) | 1)
 
 
 def unsampled_in(metadata: bytes) -> bytes | None:
-    """The metadata of a caller's trace that is not sampled, if that is what these tell, and nothing more of a trace."""
+    """The traceparent part of packed metadata, if the trace is unsampled and has no tracestate or baggage."""
     at = metadata.find(HEAD)
     if at < 0 or len(metadata) < at + _ENTRY_BYTES or metadata[at + _ENTRY_BYTES - 1] in _SAMPLED:
         return None
@@ -92,10 +92,22 @@ def unsampled_in(metadata: bytes) -> bytes | None:
     return b"\x81" + metadata[at : at + _ENTRY_BYTES]
 
 
+def sampled_in(metadata: bytes) -> SpanContext | None:
+    """The caller's span in packed metadata, if its trace is sampled and has no tracestate or baggage."""
+    found = _TRACEPARENT.search(metadata)
+    if found is None or (
+        len(metadata) != _ENTRY_BYTES + 1 and (b"baggage" in metadata or b"tracestate" in metadata)
+    ):
+        return None
+    trace_id, span_id, flags = found.groups()
+    span = SpanContext(int(trace_id, 16), int(span_id, 16), True, TraceFlags(int(flags, 16)))
+    return span if span.is_valid and span.trace_flags & TraceFlags.SAMPLED else None
+
+
 def joined(metadata: bytes, told: bytes) -> bytes:
-    """Metadata with what `packed_from` or `unsampled_root` gave, unless they tell of a trace themselves."""
+    """Add the result of `packed_from` or `unsampled_root` to metadata, unless they have a trace already."""
     if HEAD in metadata:
         return metadata
-    if 0x80 <= metadata[0] < 0x8F:  # a map of up to 14 entries has their number in its first byte
+    if 0x80 <= metadata[0] < 0x8F:  # the first byte of a map with up to 14 entries has their number
         return bytes((metadata[0] + 1,)) + metadata[1:] + told[1:]
     return pack_metadata({**unpack_metadata(metadata), **unpack_metadata(told)})

@@ -1,8 +1,8 @@
-"""A whole cluster in one process, in virtual time, from one seed.
+"""Simulations: a whole cluster in one process, in virtual time, reproducible by a seed.
 
-`simulate` plays a scenario on simulated hosts; services, clients and asyncio code run unchanged on them, and waiting
-takes no time. `History` and the checkers say whether what clients saw can be explained. Nothing else of rpcfw imports
-this package.
+`simulate` runs a scenario on simulated hosts. Services, clients and other asyncio code run on them unchanged, and
+waiting takes no time. `History` and the checkers tell whether the results that clients got are consistent. Nothing else
+of rpcfw imports this package.
 """
 
 from rpcfw.testing.clock import current_host
@@ -14,10 +14,10 @@ from rpcfw.testing.history import History, Operation
 from rpcfw.testing.host import Crashed, Host
 from rpcfw.testing.linearizability import check_kv, check_linearizable
 from rpcfw.testing.list_append import check_list_append
-from rpcfw.testing.loop import SimLoop, Stuck, run
+from rpcfw.testing.loop import DeadlockError, SimLoop, Stuck, run
 from rpcfw.testing.nemesis import Nemesis
 from rpcfw.testing.ordering import Model
-from rpcfw.testing.refusals import Unsimulated
+from rpcfw.testing.refusals import RealIOError, Unsimulated
 from rpcfw.testing.register import Register
 from rpcfw.testing.schedule import Fault, Schedule, random_schedule
 from rpcfw.testing.shrinking import shrink
@@ -27,6 +27,7 @@ from rpcfw.testing.storage import SimStorage
 __all__ = [
     "Conditions",
     "Crashed",
+    "DeadlockError",
     "Disk",
     "DiskConditions",
     "DiskOperation",
@@ -37,6 +38,7 @@ __all__ = [
     "Model",
     "Nemesis",
     "Operation",
+    "RealIOError",
     "Register",
     "Schedule",
     "SimFile",

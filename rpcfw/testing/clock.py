@@ -1,7 +1,7 @@
-"""Whose time it is: the host that the running code belongs to, and how hosts read the one true time.
+"""The host that the running code belongs to, and the clocks of hosts.
 
-The host travels in a context variable, so that tasks, timers and callbacks inherit it from the code that made them.
-No loop and no network here: `SimLoop` reads the host from here, and hosts put themselves here.
+The host is a context variable, which tasks, timers and callbacks inherit from the code that made them. The loop and the
+network are elsewhere.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Protocol
 from rpcfw.crash_points import HOST
 
 START_S = 1_000.0
-"""Where true time begins. Not zero: zero hides who forgets to ask for the time."""
+"""The true time at the start. It is not zero, which would hide code that forgets to ask for the time."""
 OUTSIDE = "outside"
-"""What the network calls the place of code that runs on no host, as the scenario itself may."""
+"""The network's name for the place of code that runs on no host."""
 
 
 class SimHost(Protocol):
-    """What the loop needs to know of a simulated host; compared and hashed by identity."""
+    """What the loop needs to know of a simulated host."""
 
     @property
     def name(self) -> str:
@@ -27,15 +27,15 @@ class SimHost(Protocol):
 
     @property
     def dead(self) -> bool:
-        """Whether its power is gone: nothing that belongs to it runs any more."""
+        """Whether it has lost its power, so that none of its code runs any more."""
         ...
 
     def local(self, true_s: float, /) -> float:
-        """What this host's clock shows at a true time. Never less for a later time."""
+        """What this host's clock shows at a true time. It never goes back."""
         ...
 
     def true(self, local_s: float, /) -> float:
-        """When this host's clock shows that time, as far as floats can tell."""
+        """The true time at which this host's clock shows `local_s`, up to rounding."""
         ...
 
 
@@ -66,16 +66,15 @@ def context_on(host: SimHost | None) -> contextvars.Context:
 
 
 def settle(context: contextvars.Context) -> None:
-    """Let code of a context made empty, such as the one rpcfw's client connects in, belong to the current host."""
+    """Make the code of an empty context belong to the current host."""
     host = current_host()
     if host is not None and _HOST not in context:
         context.run(_HOST.set, host)
 
 
 def true_time_of(host: SimHost, local_s: float) -> float:
-    """The first true time at which a host's clock shows `local_s`, or at most a few roundings after it.
-
-    Never before it: a timer that fires while its own clock shows less would be set for that instant again and again.
+    """The first true time at which a host's clock shows `local_s`, or slightly later, but never earlier: a timer that
+    fires too early would be set for the same time again and again.
     """
     true_s = host.true(local_s)
     step_s = max(abs(true_s), 1.0) * 2.0**-52

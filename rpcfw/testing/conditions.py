@@ -1,7 +1,6 @@
-"""What a way between two simulated hosts is like: its delay, its width, and what it loses, doubles or mixes up.
+"""The properties of a connection between two simulated hosts: latency, bandwidth, loss, duplicates and reordering.
 
-Values only; `Medium` draws from them. Log-normal delays after measurements of data centres and of the internet, where
-the tail is long and nothing is faster than light.
+Only values; `Medium` applies them. Measured latencies of data centres and of the internet are about log-normal.
 """
 
 from __future__ import annotations
@@ -25,7 +24,8 @@ class Delay(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Latency:
-    """Log-normal: half of all trips take less than `median_s`, and two thirds lie within a factor of e**sigma of it.
+    """A log-normal latency: half of all trips take less than `median_s`, two thirds are within a factor of e**sigma of
+    it.
 
     Raises:
         ValueError: the median is not a time, or sigma is negative.
@@ -43,9 +43,7 @@ class Latency:
     def draw(self, rng: random.Random) -> float:
         """One delay, in seconds."""
         uniform = rng.random
-        while (
-            True
-        ):  # as rng.lognormvariate does, without its calls: Kinderman and Monahan's ratio of uniforms
+        while True:  # like rng.lognormvariate, but faster: Kinderman and Monahan's ratio of uniforms
             first = uniform()
             second = 1.0 - uniform()
             normal = _RATIO * (first - 0.5) / second
@@ -53,18 +51,37 @@ class Latency:
                 return math.exp(_log(self.median_s) + normal * self.sigma)
 
 
+def draw(delay: Delay | float, rng: random.Random) -> float:
+    """A delay in seconds, from a number or a distribution."""
+    return delay if isinstance(delay, (int, float)) else delay.draw(rng)
+
+
+def check_probabilities(**values: float) -> None:
+    """Raise ValueError for what is not a probability."""
+    for name, value in values.items():
+        if not 0 <= value <= 1:
+            raise ValueError(f"{name}={value!r} is a probability: give 0.0 to 1.0")
+
+
+def check_delays(**values: Delay | float) -> None:
+    """Raise ValueError for numbers that are not a delay."""
+    for name, value in values.items():
+        if isinstance(value, (int, float)) and not 0 <= value < math.inf:
+            raise ValueError(f"{name}={value!r} must be seconds, 0 or more")
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Conditions:
-    """One way from host to host.
+    """The properties of one direction between two hosts.
 
     Attributes:
         latency_s: of a trip: a number, or a distribution such as `Latency(0.020, sigma=0.3)`.
-        bandwidth_bytes_s: bytes per second, shared by all that goes this way; None for no limit.
-        loss: the probability that one segment of a link, or one datagram, is lost. A link sends it again, later;
-            resets are not lost.
+        bandwidth_bytes_s: bytes per second, for all traffic in this direction; None for no limit.
+        loss: the probability that one segment of a link, or one datagram, is lost. A link sends it again later; resets
+            are never lost.
         duplicate: the probability that a datagram arrives twice.
-        reorder_s: datagrams take up to so many seconds longer, each its own time.
-        segment_bytes: a link sends so many bytes in one segment at most; small ones make partial reads common.
+        reorder_s: a random additional delay of each datagram, up to this number of seconds.
+        segment_bytes: the most bytes in one segment of a link; with small segments partial reads are common.
 
     Raises:
         ValueError: a value is out of its range.
@@ -78,13 +95,8 @@ class Conditions:
     segment_bytes: int = 65_536
 
     def __post_init__(self) -> None:
-        for name in ("loss", "duplicate"):
-            if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name}={getattr(self, name)!r} is a probability: give 0.0 to 1.0")
-        for name in ("latency_s", "reorder_s"):
-            value = getattr(self, name)
-            if isinstance(value, (int, float)) and not 0 <= value < math.inf:
-                raise ValueError(f"{name}={value!r} must be seconds, 0 or more")
+        check_probabilities(loss=self.loss, duplicate=self.duplicate)
+        check_delays(latency_s=self.latency_s, reorder_s=self.reorder_s)
         if self.bandwidth_bytes_s is not None and not self.bandwidth_bytes_s > 0:
             raise ValueError(
                 f"bandwidth_bytes_s={self.bandwidth_bytes_s!r} must be above 0, or None for no limit"
@@ -94,9 +106,8 @@ class Conditions:
 
     def draw_latency(self, rng: random.Random) -> float:
         """The delay of one trip, in seconds."""
-        latency = self.latency_s
-        return latency if isinstance(latency, (int, float)) else latency.draw(rng)
+        return draw(self.latency_s, rng)
 
 
 LOOPBACK = Conditions(latency_s=0.000_02)
-"""From a host to itself; no partition comes between."""
+"""From a host to itself, which no partition affects."""

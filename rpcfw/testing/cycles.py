@@ -1,7 +1,7 @@
 """Dependencies between transactions as a graph, and the cycles in it that Adya's definitions name.
 
-Only numbers and kinds of edges live here; what the transactions did is `list_append.py`'s. The kinds of cycles are
-those of Adya's thesis (1999, section 3.3); components are Tarjan's, with a stack of its own instead of recursion.
+The graph has only numbers and kinds of edges; `list_append` knows what the transactions did. The kinds of cycles are
+those of Adya's thesis (1999, section 3.3). Components are found by Tarjan's algorithm, without recursion.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FLOW = WW | WR | RT
 
 
 class CycleKind(enum.StrEnum):
-    """What a cycle breaks, worst first."""
+    """The kinds of cycles, the worst first."""
 
     G0 = "G0"
     G1C = "G1c"
@@ -33,7 +33,7 @@ class CycleKind(enum.StrEnum):
 
 @dataclass(frozen=True)
 class Cycle:
-    """Nodes each of which must come before the next, and the last before the first, by the kind of edge beside it."""
+    """Nodes that must each come before the next, and the last before the first, with the kinds of these edges."""
 
     kind: CycleKind
     nodes: tuple[int, ...]
@@ -51,7 +51,7 @@ class Graph:
         self.after[first][second] = self.after[first].get(second, 0) | kind
 
     def cycles(self) -> Iterator[Cycle]:
-        """For each knot of nodes that all reach each other, a short cycle of each kind; of G2 only if of no other."""
+        """A short cycle of each kind for each strongly connected component; one of G2 only if there is no other."""
         for knot in self._components(range(len(self.after)), FLOW | RW):
             if len(knot) > 1:
                 yield from self._in_knot(knot)
@@ -76,7 +76,7 @@ class Graph:
     def _edges(
         self, nodes: Iterable[int], within: set[int], needed: int, unless: int
     ) -> list[tuple[int, int]]:
-        """Edges of the needed kind between pairs that no edge of a kind in `unless` joins as well."""
+        """Edges of the needed kind between nodes that have no edge of a kind in `unless`."""
         return [
             (first, second)
             for first in nodes
@@ -85,9 +85,9 @@ class Graph:
         ]
 
     def _closing(self, knot: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
-        """Those edges whose end leads back to their start over edges of `mask`.
+        """The edges that have a way back from their end to their start over edges of `mask`.
 
-        Asked for many edges at a time, one bit for each, in one walk over the components in topological order.
+        It looks for many edges at a time, one bit for each, in one pass over the components in topological order.
         """
         within = set(knot)
         components = self._components(knot, mask, within)
@@ -99,7 +99,7 @@ class Graph:
             reaches = [0] * len(components)
             for bit, (first, _) in enumerate(batch):
                 reaches[place[first]] |= 1 << bit
-            for number, component in enumerate(components):  # a component's successors stand before it
+            for number, component in enumerate(components):  # the successors of a component come before it
                 for node in component:
                     for second, kinds in self.after[node].items():
                         if kinds & mask and second in within:
@@ -110,7 +110,7 @@ class Graph:
     def _shortest(
         self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], mask: int
     ) -> Cycle | None:
-        """The shortest cycle through one of the edges and back over `mask`, of as many edges as is cheap."""
+        """The shortest cycle through one of the edges and back over `mask`. Looks at a limited number of edges."""
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:
             path = self._path(second, first, within, mask)
@@ -142,7 +142,7 @@ class Graph:
         return path[::-1]
 
     def _components(self, nodes: Iterable[int], mask: int, within: set[int] | None = None) -> list[list[int]]:
-        """Strongly connected components over edges of `mask`, each before those that lead to it."""
+        """Strongly connected components over edges of `mask`, in reverse topological order."""
         number: dict[int, int] = {}
         low: dict[int, int] = {}
         open_nodes: list[int] = []

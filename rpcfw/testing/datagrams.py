@@ -1,7 +1,7 @@
 """Simulated datagrams: the UDP of one host, and asyncio's datagram transport over it.
 
-Each datagram is one parcel, so it may be lost, come twice, or overtake another. A receiver that is too slow loses what
-its buffer cannot hold.
+Each datagram is one parcel: it may be lost, arrive twice or overtake others. A receiver that is too slow loses the
+datagrams that do not fit into its buffer.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from rpcfw.testing.medium import Medium, NetHost, Parcel
 from rpcfw.testing.ports import ANY_ADDRESS, Ports
 from rpcfw.testing.stack import source_address
 from rpcfw.testing.tcp import Address
+from rpcfw.transport import MAX_DATAGRAM_BYTES
 
-MAX_DATAGRAM_BYTES = 65_507
 RECEIVE_BUFFER_BYTES = 212_992  # Linux's
 
 
@@ -32,8 +32,8 @@ class UdpStack:
         """Start with no port taken.
 
         Args:
-            stacks: those of all hosts by name, where the datagrams arrive.
-            resolve: gives the address that a name stands for, or raises OSError.
+            stacks: the UDP of all hosts by name, to which datagrams are delivered.
+            resolve: returns the address of a name, or raises OSError.
         """
         self.ports: Ports[SimDatagrams] = Ports()
         self.resolve = resolve
@@ -42,7 +42,7 @@ class UdpStack:
         self._stacks = stacks
 
     def power_off(self) -> list[object]:
-        """Lose every endpoint; nobody is told. Returns them."""
+        """Lose and return every endpoint, without telling anybody."""
         endpoints = self.ports.clear()
         for endpoint in endpoints:
             endpoint.vanish()
@@ -77,7 +77,7 @@ class UdpStack:
 
 
 class SimDatagrams(asyncio.DatagramTransport):
-    """One endpoint, bound to a port; with `remote` it sends to and hears from that address alone."""
+    """One endpoint, bound to a port. With `remote` it only sends to and receives from that address."""
 
     def __init__(
         self,
@@ -107,7 +107,7 @@ class SimDatagrams(asyncio.DatagramTransport):
         self._extra["sockname"] = (address, self.port)
 
     def begin(self, protocol: asyncio.DatagramProtocol) -> None:
-        """Tell the protocol of the endpoint, and from then on of datagrams."""
+        """Call the protocol's connection_made, and deliver datagrams from then on."""
         self._protocol = protocol
         self._wake()
 
@@ -125,19 +125,19 @@ class SimDatagrams(asyncio.DatagramTransport):
         return True
 
     def refused(self, target: Address) -> None:
-        """Word came that nobody listens there."""
+        """The remote host has answered that the port is closed."""
         if self._remote == target:
             self._say(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
 
     def _say(self, error: OSError) -> None:
-        """Have the protocol hear of an error."""
+        """Report an error to the protocol."""
         self._news.append(error)
         self._wake()
 
     # ------------------------------------------------------------------------------------------- sending
 
     def sendto(self, data: bytes | bytearray | memoryview, addr: Any = None) -> None:
-        """Send a copy; to the remote address unless told another one."""
+        """Send a copy, by default to the remote address."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise TypeError(f"data must be bytes, bytearray or memoryview, not {type(data).__name__}")
         if self._remote is not None:
@@ -205,15 +205,15 @@ class SimDatagrams(asyncio.DatagramTransport):
             protocol.datagram_received(*news)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Tell another one from now on."""
+        """Use another protocol from now on."""
         if not isinstance(protocol, asyncio.DatagramProtocol):
             raise TypeError(f"{protocol!r} is no asyncio.DatagramProtocol")
         self._protocol = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """Who is told."""
+        """The protocol."""
         if self._protocol is None:
-            raise RuntimeError("the endpoint is closed, and has let go of its protocol")
+            raise RuntimeError("the endpoint is closed, and has no protocol any more")
         return self._protocol
 
     # ------------------------------------------------------------------------------------------- the end
@@ -231,7 +231,7 @@ class SimDatagrams(asyncio.DatagramTransport):
             self._wake()
 
     def vanish(self) -> None:
-        """The host lost its power: it sends no more, and nobody is told."""
+        """The host has lost its power: stop, without telling anybody."""
         self._closing = True
 
     def abort(self) -> None:

@@ -1,6 +1,6 @@
-"""A simulated disk: files by name, a page cache that loses what was not synced, and a crash that decides what is left.
+"""Disk: a simulated disk with a page cache, where a crash may lose all that was not synced.
 
-Pure: no loop, no clock, nothing of the machine's own disk. What may be lost follows Pillai et al., "All File Systems
+It has no loop and no clock, and uses no real files. What may be lost follows Pillai et al., "All File Systems
 Are Not Created Equal" (OSDI 2014), for a file system that journals its directory in order and orders nothing else.
 """
 
@@ -18,8 +18,8 @@ from rpcfw.testing.disk_conditions import DiskCall, DiskConditions, DiskOperatio
 from rpcfw.testing.inode import WRITEBACK_CHANGES, Inode, Truncate, Write
 
 
-class _Entry(NamedTuple):
-    """A change of the directory: a name goes, a name comes, or both at once (a rename)."""
+class _NameChange(NamedTuple):
+    """A change of the directory: a name is removed or added, or both at once in a rename."""
 
     removed: str | None
     added: str | None
@@ -32,57 +32,58 @@ class _Entry(NamedTuple):
             names[self.added] = self.inode
 
 
-class Shared(Protocol):
-    """What those who have a file open share."""
+class SharedFile(Protocol):
+    """What all connections to an open file share."""
 
     def power_lost(self) -> None:
-        """The disk has lost its power, and what was on the host is about to be dropped."""
+        """The disk has lost its power, and the objects of the host are about to be discarded."""
         ...
 
     def close(self) -> None:
-        """The simulation is over: close the file for all who have it open."""
+        """Close all connections at the end of the simulation."""
         ...
 
 
 class Disk:
-    """One host's disk: one directory of files. A name is any text; a slash in it means nothing.
+    """One host's disk, with a single directory. Names are any text; a slash has no meaning.
 
-    Like a POSIX file system: what a program writes is seen at once by all who read, and is on the disk after
-    `SimFile.fsync`; that a file was created, renamed or removed is on the disk after `fsync_dir`. Before that, both may
-    be lost in a crash, and both may be kept.
+    As in a POSIX file system, readers see written data at once, but it is only on the disk after `SimFile.fsync`. New,
+    renamed and removed names are on the disk after `fsync_dir`. Until then, a crash may lose or keep both.
     """
 
     def __init__(self, rng: random.Random, *, fsync_lies: float = 0.0, bit_rot: float = 0.0) -> None:
-        """Decide by `rng` what a crash leaves.
+        """Use `rng` to decide what a crash loses.
 
-        `fsync_lies` is the chance (0 to 1) that a sync returns without having done anything, as drives do that
-        acknowledge from a cache without a battery. `bit_rot` is the chance for each sector that one of its bits is
-        wrong after a crash. Both may be set later, too.
+        `fsync_lies` is the probability that a sync does nothing, as with drives that acknowledge from a cache without a
+        battery. `bit_rot` is the probability for each sector that one of its bits is wrong after a crash. Both may be
+        changed later.
         """
         self.fsync_lies = fsync_lies
         self.bit_rot = bit_rot
         self.powered = True
         """While False every operation raises OSError."""
         self.conditions = DiskConditions()
-        """How fast it is, how often it fails and how much it holds. Put another one here at any time."""
+        """Its latencies, failures and capacity. May be replaced at any time."""
         self.hook: Hook | None = None
-        """Sees each operation before it takes effect, and may raise OSError, so that it fails."""
+        """Called before each operation takes effect. It may raise OSError to let the operation fail."""
         self.life = 0
-        """How many crashes there were. A file opened in an earlier life is of no use in this one."""
-        self.shared: dict[str, Shared] = {}
-        """What those who have a file open share beside its content, such as locks. A crash ends it."""
-        self._past: list[weakref.ref[Shared]] = []  # the same of earlier lives, as long as anybody has it
+        """Number of crashes. A file that was opened before the last one cannot be used any more."""
+        self.shared: dict[str, SharedFile] = {}
+        """What connections to a file share beside its content, such as locks. A crash ends it."""
+        self._past: list[
+            weakref.ref[SharedFile]
+        ] = []  # the same from before earlier crashes, as long as it is referenced
         self._rng = rng
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
-        self._unsynced: list[_Entry] = []
+        self._unsynced: list[_NameChange] = []
 
     def mounted(self, usable: Callable[[], bool]) -> Disk:
-        """The same disk, files and all, for who may use it only as long as `usable` says so."""
+        """The same disk, for code that may use it only as long as `usable` returns True."""
         return _Mounted(self, usable)
 
     def open(self, name: str, *, create: bool = True) -> SimFile:
-        """Open a file for reading and writing, at its start; a missing one is created unless `create` is False."""
+        """Open a file for reading and writing, at its start. By default a missing one is created."""
         self.check_power(name)
         if not name:
             raise ValueError("a file's name is empty")
@@ -92,7 +93,7 @@ class Disk:
                 raise _missing(name)
             self.begin("create", name)
             inode = Inode()
-            self._change(_Entry(None, name, inode))
+            self._change(_NameChange(None, name, inode))
         return SimFile(self, name, inode)
 
     def exists(self, name: str) -> bool:
@@ -107,32 +108,32 @@ class Disk:
         return sorted(self._names)
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name, at once and atomically; a file that had this name is gone."""
+        """Rename a file atomically. An existing file of the new name is replaced."""
         inode = self._find(old)
         self.begin("rename", old)
         if old != new:
-            self._change(_Entry(old, new, inode))
+            self._change(_NameChange(old, new, inode))
 
     def remove(self, name: str) -> None:
-        """Take a file's name away. Who has it open can go on using it."""
+        """Remove a file. Code that has it open can still use it."""
         inode = self._find(name)
         self.begin("remove", name)
-        self._change(_Entry(name, None, inode))
+        self._change(_NameChange(name, None, inode))
 
     def fsync_dir(self) -> None:
-        """Bring every creation, rename and removal so far to the disk (fsync of the directory)."""
+        """Write all changes of names to the disk (fsync of the directory)."""
         self.check_power("the directory")
         self.begin("fsync_dir")
         if not self.lies():
             self._write_back(len(self._unsynced))
 
     def crash(self, *, torn: bool = True, holes: bool = True, bit_rot: float | None = None) -> list[str]:
-        """Lose power: settle by chance what is left of everything unsynced, and end the life of all open files.
+        """Lose power: decide at random which unsynced changes are kept, and invalidate all open files.
 
-        The directory keeps a prefix of its unsynced changes, and each file, independently, a prefix of its own. With
-        `torn`, the last write kept may be cut anywhere in the middle; with `holes`, writes before it may be missing, as
-        pages go to the disk in any order. `bit_rot` stands in for the disk's own this once. Returns what was lost, a
-        line for each file, for a trace. The disk can be used again at once, unless `powered` is set to False.
+        The directory keeps the first ones of its unsynced changes, and so does each file. With `torn`, the last write
+        that is kept may be incomplete; with `holes`, earlier ones may be missing, since pages are written in any order.
+        `bit_rot` replaces the disk's own value this time. Returns what was lost, a line for each file. The disk can be
+        used again at once, unless `powered` is set to False.
         """
         lost: list[str] = []
         kept = self._rng.randint(0, len(self._unsynced))
@@ -160,24 +161,30 @@ class Disk:
         return lost
 
     def close(self) -> None:
-        """The simulation is over. What is written in C may hold files in a way that Python's collector cannot see."""
+        """Close all files at the end of the simulation, since extensions in C may hold them in ways that the garbage
+        collector cannot see.
+        """
         for shared in [*self.shared.values(), *(past() for past in self._past)]:
             if shared is not None:
                 shared.close()
         self.shared.clear()
         self._past.clear()
 
+    def has_power(self) -> bool:
+        """Whether it can be used."""
+        return self.powered
+
     def check_power(self, name: str) -> None:
-        """Raise OSError (EIO) while there is no power."""
+        """Raise OSError (EIO) if there is no power."""
         if not self.powered:
             raise OSError(errno.EIO, "the host of this disk has crashed and is not up again", name)
 
     def lies(self) -> bool:
-        """Whether the sync that is asked for now will do nothing."""
+        """Whether the present sync is to do nothing."""
         return self.fsync_lies > 0 and self._rng.random() < self.fsync_lies
 
     def begin(self, call: DiskCall, name: str = "", size: int = 0) -> None:
-        """Tell the hook of an operation, and fail it with the probability that the conditions say."""
+        """Call the hook for an operation, and let it fail with the probability in the conditions."""
         if self.hook is not None:
             self.hook(DiskOperation(call, name, size))
         if self.conditions.failure and self._rng.random() < self.conditions.failure:
@@ -186,14 +193,14 @@ class Disk:
             )
 
     def room(self, growth: int) -> int:
-        """How many of so many further bytes fit."""
+        """Number of further bytes that fit, up to `growth`."""
         capacity = self.conditions.capacity_bytes
         if capacity is None or growth <= 0:
             return growth
         return min(growth, max(0, capacity - sum(len(inode.cached) for inode in self._names.values())))
 
     def draw_s(self, step: Literal["read", "write", "sync"]) -> float:
-        """How long such a step takes this time, for those who let time pass."""
+        """The time that an operation takes, for `SimStorage`."""
         return self.conditions.draw(step, self._rng)
 
     def give_up(self, inode: Inode) -> None:
@@ -207,7 +214,7 @@ class Disk:
         except KeyError:
             raise _missing(name) from None
 
-    def _change(self, entry: _Entry) -> None:
+    def _change(self, entry: _NameChange) -> None:
         entry.apply(self._names)
         self._unsynced.append(entry)
         if len(self._unsynced) > WRITEBACK_CHANGES:
@@ -220,23 +227,27 @@ class Disk:
 
 
 class _Mounted(Disk):
-    """A disk as one life of its host has it."""
+    """A disk as seen by its host between two crashes."""
 
     __slots__ = ("_usable",)
 
     def __init__(self, disk: Disk, usable: Callable[[], bool]) -> None:
-        self.__dict__ = disk.__dict__  # all but the slot is one for both
+        self.__dict__ = disk.__dict__  # all other attributes are shared
         self._usable = usable
 
+    def has_power(self) -> bool:
+        """Whether it can be used, and the host has not crashed since."""
+        return self.powered and self._usable()
+
     def check_power(self, name: str) -> None:
-        """Raise OSError (EIO) also when that life is over."""
-        if not self._usable():
+        """Raise OSError (EIO) also if the host has crashed since."""
+        if not self.has_power():
+            super().check_power(name)
             raise OSError(errno.EIO, "the host of this disk has crashed or stopped since it was given", name)
-        super().check_power(name)
 
 
 class SimFile:
-    """An open file of a `Disk`, with a position of its own. Nothing here waits."""
+    """An open file of a `Disk`, with its own position. Its methods take no time."""
 
     def __init__(self, disk: Disk, name: str, inode: Inode) -> None:
         self.name = name
@@ -247,19 +258,19 @@ class SimFile:
         self._position = 0
 
     def write(self, data: bytes | bytearray | memoryview) -> int:
-        """Write at the position and move it behind; returns how many bytes."""
+        """Write at the position, and advance it. Returns the number of bytes."""
         written = self.pwrite(data, self._position)
         self._position += written
         return written
 
     def append(self, data: bytes | bytearray | memoryview) -> int:
-        """Write at the end and move the position behind; returns the offset at which the data begins."""
+        """Write at the end of the file, and move the position there. Returns the offset of the data."""
         offset = self.size
         self._position = offset + self.pwrite(data, offset)
         return offset
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> int:
-        """Write at `offset`, leaving the position alone; what lies between the file's end and it reads as zeros."""
+        """Write at `offset`, without changing the position. A gap after the end of the file reads as zeros."""
         inode = self._usable()
         copy = bytes(data)
         if copy:
@@ -273,14 +284,14 @@ class SimFile:
         return len(copy)
 
     def read(self, size: int = -1) -> bytes:
-        """Read from the position, `size` bytes or, when negative, all, and move it behind."""
+        """Read `size` bytes from the position, or all if it is negative, and advance it."""
         length = len(self._usable().cached)
         data = self.pread(max(0, length - self._position) if size < 0 else size, self._position)
         self._position += len(data)
         return data
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Read up to `size` bytes at `offset`, leaving the position alone; fewer at the file's end."""
+        """Read up to `size` bytes at `offset`, without changing the position."""
         cached = self._usable().cached
         self._disk.begin("read", self.name)
         return bytes(cached[_checked(offset, "offset") : offset + _checked(size, "size")])
@@ -297,17 +308,17 @@ class SimFile:
 
     @property
     def size(self) -> int:
-        """How many bytes the file has."""
+        """The size of the file in bytes."""
         return len(self._usable().cached)
 
     def truncate(self, size: int | None = None) -> None:
-        """Cut the file, or extend it with zeros, to `size` bytes, or to the position. The position stays."""
+        """Cut or extend the file to `size` bytes, by default to the position, which does not change."""
         inode = self._usable()
         self._disk.begin("truncate", self.name)
         inode.change(Truncate(self._position if size is None else _checked(size, "size")))
 
     def fsync(self) -> None:
-        """Bring what was written to this file so far, by whomever, to the disk; its name takes `fsync_dir`."""
+        """Write all changes of this file to the disk. For its name call `fsync_dir`."""
         inode = self._usable()
         try:
             self._disk.begin("fsync", self.name)
@@ -318,7 +329,7 @@ class SimFile:
             inode.write_back(len(inode.unsynced))
 
     def close(self) -> None:
-        """Be done with it. Closing syncs nothing."""
+        """Close the file, without a sync."""
         self.closed = True
 
     def __enter__(self) -> SimFile:

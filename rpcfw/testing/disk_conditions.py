@@ -1,6 +1,6 @@
-"""What a simulated disk is like: how long its operations take, how often they fail, and how much it holds.
+"""The properties of a simulated disk: latencies, failures and capacity.
 
-Values only; `Disk` and `SimStorage` draw from them.
+Only values; `Disk` and `SimStorage` apply them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from typing import Literal, NamedTuple, TypeAlias
 
-from rpcfw.testing.conditions import Delay, Latency
+from rpcfw.testing.conditions import Delay, Latency, check_delays, check_probabilities, draw
 
 DiskCall: TypeAlias = Literal[
     "create", "read", "write", "truncate", "fsync", "rename", "remove", "listdir", "fsync_dir"
@@ -18,12 +18,12 @@ DiskCall: TypeAlias = Literal[
 
 
 class DiskOperation(NamedTuple):
-    """One operation, as the hook of a disk sees it just before it takes effect.
+    """An operation on a disk, which its hook gets just before it takes effect.
 
     Attributes:
-        call: what is done.
+        call: the kind of operation.
         name: of the file; "" for those of the directory.
-        size: how many bytes are written.
+        size: number of bytes that are written.
     """
 
     call: DiskCall
@@ -40,16 +40,16 @@ _SYNC, _STALL = Latency(0.002, sigma=0.5), Latency(0.5, sigma=0.5)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiskConditions:
-    """One disk. Times are those of `SimStorage`; the calls of `Disk` and `SimFile` take none.
+    """The properties of one disk. Times apply to `SimStorage`; the calls of `Disk` and `SimFile` take no time.
 
     Attributes:
         read_s: of a read: a number, or a distribution such as `Latency(0.001)`.
         write_s: of a write into the page cache, a rename or a removal.
         sync_s: of a sync.
         stall: the probability that an operation takes `stall_s` longer.
-        stall_s: how long a disk that is busy or about to die keeps one waiting.
-        failure: the probability that an operation fails with EIO. A sync that fails loses what it was to keep.
-        capacity_bytes: of all files; a write beyond it fails with ENOSPC and leaves the part that fits. None: no limit.
+        stall_s: such a delay, as of a disk that is busy or about to fail.
+        failure: the probability that an operation fails with EIO. A failed sync loses the data.
+        capacity_bytes: of all files; a write beyond it fails with ENOSPC, after the part that fits. None for no limit.
 
     Raises:
         ValueError: a value is out of its range.
@@ -64,25 +64,16 @@ class DiskConditions:
     capacity_bytes: int | None = None
 
     def __post_init__(self) -> None:
-        for name in ("stall", "failure"):
-            if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name}={getattr(self, name)!r} is a probability: give 0.0 to 1.0")
-        for name in ("read_s", "write_s", "sync_s", "stall_s"):
-            value = getattr(self, name)
-            if isinstance(value, (int, float)) and not 0 <= value < float("inf"):
-                raise ValueError(f"{name}={value!r} must be seconds, 0 or more")
+        check_probabilities(stall=self.stall, failure=self.failure)
+        check_delays(read_s=self.read_s, write_s=self.write_s, sync_s=self.sync_s, stall_s=self.stall_s)
         if self.capacity_bytes is not None and self.capacity_bytes < 0:
             raise ValueError(
                 f"capacity_bytes={self.capacity_bytes!r} must be 0 or more, or None for no limit"
             )
 
     def draw(self, step: Literal["read", "write", "sync"], rng: random.Random) -> float:
-        """How long such a step takes this time, in seconds."""
-        taken_s = _draw({"read": self.read_s, "write": self.write_s, "sync": self.sync_s}[step], rng)
+        """The time that an operation takes, in seconds."""
+        taken_s = draw({"read": self.read_s, "write": self.write_s, "sync": self.sync_s}[step], rng)
         if self.stall and rng.random() < self.stall:
-            taken_s += _draw(self.stall_s, rng)
+            taken_s += draw(self.stall_s, rng)
         return taken_s
-
-
-def _draw(delay: Delay | float, rng: random.Random) -> float:
-    return delay if isinstance(delay, (int, float)) else delay.draw(rng)

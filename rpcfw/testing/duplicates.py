@@ -1,6 +1,7 @@
-"""Calls that arrive twice, as when a client tries again over another connection while its first try is on its way.
+"""Calls that arrive twice, as when a client retries over another connection while the first attempt is still on its
+way.
 
-A call is sent again, not its bytes: handlers see a second call with the arguments and the metadata of the first.
+The call is repeated, not its bytes: handlers get a second call with the same arguments and metadata.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from rpcfw.call import Attempter, Call, Handler, Recover, Traffic
+from rpcfw.call import Call, Handler, Recover, RetryableHandler, Traffic
+from rpcfw.call_keys import KEY, MEMORY, SPAN
 from rpcfw.client import Client
 from rpcfw.connection.channel import Channel
 from rpcfw.errors import Code, RpcError
 from rpcfw.interface import CallKind
-from rpcfw.middleware.dedupe import KEY, MEMORY, SPAN
 from rpcfw.testing.clock import context_on
 from rpcfw.testing.conditions import Delay, Latency
 
@@ -27,18 +28,18 @@ if TYPE_CHECKING:
     from rpcfw.testing.trace import Trace
 
 LATER_S = Latency(1.0, sigma=2.0)
-"""Half of them come within a second, one in fifty after more than a minute."""
+"""Half of the duplicates come within a second, one in fifty after more than a minute."""
 _PATIENCE_S = 60.0
-"""So long a duplicate waits for a server that is down."""
+"""How long a duplicate waits for a server that is down."""
 _PAUSE_S = 0.5
 
 
 class Duplicates:
-    """Sends calls again.
+    """Repeats calls.
 
     Attributes:
-        probability: of a unary call, for each of its attempts.
-        after_s: how long after the first it comes.
+        probability: that an attempt at a unary call is repeated.
+        after_s: the delay of the duplicate.
     """
 
     def __init__(self, rng: random.Random, trace: Trace) -> None:
@@ -50,17 +51,17 @@ class Duplicates:
         self._is_sender = False
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """The handler that makes the attempts of a new client, seen by this."""
-        if self._is_sender or not isinstance(handler, Attempter):
+        """Wrap the handler that makes the attempts of a new client."""
+        if self._is_sender or not isinstance(handler, RetryableHandler):
             return handler
-        return _Attempts(handler, client, self)
+        return _RepeatedAttempts(handler, client, self)
 
     def draws(self, call: Call) -> bool:
-        """Whether this call comes again."""
+        """Whether this call is repeated."""
         return call.method.kind is CallKind.UNARY and self._rng.random() < self.probability
 
     def send(self, call: Call, peer: str) -> None:
-        """Let a call come to that address again. Neither a crash of its client nor one of the server prevents that."""
+        """Repeat a call at that address, even if its client or the server crashes meanwhile."""
         after_s = self.after_s if isinstance(self.after_s, (int, float)) else self.after_s.draw(self._rng)
         task = asyncio.get_running_loop().create_task(
             self._send(call, peer, after_s), name=f"duplicate of {call.method.path}", context=context_on(None)
@@ -91,10 +92,10 @@ class Duplicates:
                 return
 
 
-class _Attempts(Attempter):
-    """Makes the attempts of one client, and has some of them made again."""
+class _RepeatedAttempts(RetryableHandler):
+    """Makes the attempts of one client, and has some of them repeated."""
 
-    def __init__(self, handler: Attempter, client: Client, duplicates: Duplicates) -> None:
+    def __init__(self, handler: RetryableHandler, client: Client, duplicates: Duplicates) -> None:
         self._attempt = handler.attempt
         self._client = client
         self._duplicates = duplicates
@@ -103,7 +104,7 @@ class _Attempts(Attempter):
         if not self._duplicates.probability or not self._duplicates.draws(call):
             return self._attempt(call, recover)
         traffic = call.traffic
-        sent = msgspec.structs.replace(call, traffic=_Sent(traffic, lambda peer: self._again(call, peer)))
+        sent = msgspec.structs.replace(call, traffic=_SentCall(traffic, lambda peer: self._again(call, peer)))
         if recover is None:
             return self._attempt(sent)
 
@@ -113,9 +114,11 @@ class _Attempts(Attempter):
         return self._attempt(sent, recover_first)
 
     def _again(self, call: Call, peer: str) -> None:
-        """Have a call made again that is being sent now."""
+        """Repeat a call that is being sent now."""
         metadata = call.metadata
-        if KEY in metadata and MEMORY not in metadata:  # as `Retry` does: another memory than this refuses it
+        if (
+            KEY in metadata and MEMORY not in metadata
+        ):  # as `Retry` does, so that a server with another memory refuses it
             left_s = call.remaining_s(asyncio.get_running_loop())
             if memory := self._memory_of(peer):
                 span = {SPAN: f"{left_s:.3f}"} if left_s != math.inf else {}
@@ -133,8 +136,8 @@ class _Attempts(Attempter):
         return ""
 
 
-class _Sent:
-    """Learns where a call goes, the first time, and tells others that want to know of its bytes."""
+class _SentCall:
+    """Learns where a call is sent first, and passes everything on to the observers of its bytes."""
 
     def __init__(self, traffic: Traffic | None, again: Callable[[str], None]) -> None:
         self._traffic = traffic

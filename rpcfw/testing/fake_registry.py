@@ -1,7 +1,7 @@
-"""A registry for tests: every process, or simulated host, asks for its own view of one store in memory.
+"""A registry for tests: a store in memory that servers and clients share.
 
-The store is the running loop's, so that tests played with many seeds share nothing. What it keeps, and how it fails, is
-`rpcfw.registry.memory`'s.
+There is one store for each event loop, so that tests with different seeds share nothing. The store itself is in
+`rpcfw.registry.memory`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from rpcfw.registry import MemoryRegistry, MemoryStore
 
 
 class FakeRegistry:
-    """Gives registries in memory that see each other; call it where a server or client needs one.
+    """Makes registries that share one store. Call it wherever a server or client needs a registry.
 
         registry = rpcfw_registry()
         async with rpcfw.connect(registry) as client: ...
 
     Args:
-        lease_s: how long a registration outlives its server, in seconds.
+        lease_s: seconds after which the registration of a dead server expires.
     """
 
     def __init__(self, *, lease_s: float = 10.0) -> None:
@@ -29,12 +29,12 @@ class FakeRegistry:
         )
 
     def __call__(self) -> MemoryRegistry:
-        """One more view of the store."""
+        """Another registry with the same store."""
         return MemoryRegistry(self.store)
 
     @property
     def store(self) -> MemoryStore:
-        """What they share on the running loop; `stop` and `start` make its outages."""
+        """The store of the running loop; `stop` and `start` simulate an outage."""
         loop = asyncio.get_running_loop()
         if loop not in self._stores:
             self._stores[loop] = MemoryStore(lease_s=self._lease_s)

@@ -1,8 +1,8 @@
-"""What code on a simulated loop may not do behind the loop's back: wait for real, open sockets, start threads.
+"""Refuses calls that would leave a simulation: real waits, sockets and threads.
 
-While a simulated loop runs, the functions of the standard library that do so are replaced by ones that raise
-`Unsimulated` in the thread of that loop, and do what they always did in every other thread. After BlockHound and
-blockbuster, which find blocking calls on real loops. Files are left alone; the loop's own methods are in `refusals`.
+While a simulated loop runs, the functions of the standard library that do so raise `RealIOError` in its thread, and
+work as usual in all others. After BlockHound and blockbuster, which find blocking calls on real loops. Files are not
+guarded; the loop's own methods are in `refusals`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from types import FrameType
 from typing import Any, NamedTuple
 
-from rpcfw.testing.refusals import Unsimulated
+from rpcfw.testing.refusals import RealIOError
 
 _SLEEP = "use asyncio.sleep, which takes virtual time"
 _STREAMS = "use asyncio's streams, transports and datagram endpoints, which reach the simulated network"
@@ -33,13 +33,13 @@ _LOCKS = "only another thread could end this, and there is none: use asyncio's E
 
 _UNGUARDED: ContextVar[bool] = ContextVar("rpcfw_sim_unguarded", default=False)
 _OBSERVERS = ("pydevd", "_pydev", "debugpy", "logging")
-"""Who may: a debugger waits for its user, and a log may go to another process. Neither is part of what is simulated."""
+"""Modules that may make such calls: debuggers and logging, which are not part of the simulation."""
 _NEAR_FRAMES = 8
-"""How far up the stack one of them is looked for."""
+"""Number of stack frames in which one of them is looked for."""
 
 
 class _Call(NamedTuple):
-    """A function of a module, or a method of a class, and when a call of it does no harm."""
+    """A function of a module, or a method of a class, and when a call of it is harmless."""
 
     owner: Any
     name: str
@@ -48,7 +48,7 @@ class _Call(NamedTuple):
 
     @property
     def label(self) -> str:
-        """How a reader knows it."""
+        """Its name in messages."""
         if not isinstance(self.owner, type):
             return f"{self.owner.__name__}.{self.name}"
         of = f"{self.owner.__module__}.{self.owner.__name__}"
@@ -87,11 +87,11 @@ CALLS = (
     _Call(threading.Event, "wait", _LOCKS, lambda event, timeout=None: event.is_set() or _no_wait(timeout)),
     _Call(threading.Condition, "wait", _LOCKS, lambda condition, timeout=None: _no_wait(timeout)),
 )
-"""Whatever is refused. Locks themselves are not: they are C's, and no code here could be told apart from the loop's."""
+"""All guarded functions. Locks are not among them, since calls of the loop itself could not be told apart."""
 
 
 class _Guard:
-    """Puts the replacements in place while any simulated loop runs in the process, and takes them away after it."""
+    """Replaces the functions while any simulated loop runs in the process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -120,13 +120,13 @@ class _Guard:
                 while self._before:
                     owner, name, own = self._before.pop()
                     if own is None:
-                        delattr(owner, name)  # a class that inherits it
+                        delattr(owner, name)  # the class inherits it
                     else:
                         setattr(owner, name, own)
 
 
 _GUARD = _Guard()
-"""The one state of a process here: what is replaced, is replaced for all."""
+"""One for the whole process, since the functions are replaced for all threads."""
 
 
 @contextlib.contextmanager
@@ -141,7 +141,7 @@ def guarded() -> Iterator[None]:
 
 @contextlib.contextmanager
 def unguarded() -> Iterator[None]:
-    """Let this code block and reach the real world all the same. That takes real time, and no seed repeats it."""
+    """Allow this code to block and do real I/O. It takes real time, and is not reproducible."""
     token = _UNGUARDED.set(True)
     try:
         yield
@@ -153,14 +153,14 @@ def _refusing(call: _Call, original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def refuse(*args: Any, **options: Any) -> Any:
         if _GUARD.watches() and not (_UNGUARDED.get() or call.harmless(*args, **options) or _observing()):
-            raise Unsimulated(call.label, call.instead)
+            raise RealIOError(call.label, call.instead)
         return original(*args, **options)
 
     return refuse
 
 
 def _observing() -> bool:
-    """Whether it is a debugger, or a log, that asks."""
+    """Whether the caller is a debugger or logging."""
     frame: FrameType | None = sys._getframe(2)
     for _ in range(_NEAR_FRAMES):
         if frame is None:

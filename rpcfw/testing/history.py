@@ -1,7 +1,7 @@
-"""Histories: what each client asked of a system, what it was told, and when; one JSON line per operation.
+"""Histories: the operations of clients on a system, with results and times, one JSON line each.
 
-Only the record lives here: what is right or wrong about it is for the checkers, which read it after the run.
-After Jepsen's histories, with a call and its return on one line.
+Here they are only recorded; the checkers decide whether they are consistent. After Jepsen's histories, with a call and
+its return on one line.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Any, Literal, cast
 from rpcfw.text_input import TextError, json_of, lines_of
 
 Status = Literal["ok", "fail", "unknown"]
-"""ok: it took effect, with this result. fail: it never did. unknown: it may, at any time after its call, or never."""
+"""ok: it took effect, with this result. fail: it did not. unknown: it may take effect at any time after its call."""
 
 FIELDS = ("client", "op", "key", "args", "result", "status", "call", "return")
-"""The members of a line of a history, all of them always there, in this order."""
+"""The members of each line, in this order."""
 FORMAT = 1
-"""What the lines of a file say of themselves beside these. Lines without a number are of format 0, which had none."""
+"""The format of the lines in a file. Lines without a number have format 0."""
 
 
 class HistoryError(ValueError):
@@ -35,13 +35,13 @@ def _no_clock() -> float:
 
 @dataclass(slots=True)
 class Operation:
-    """One operation of one client; from its call on it is unknown, until `ok` or `fail` says more.
+    """One operation of one client. It is unknown until `ok` or `fail` is called.
 
     Attributes:
-        key: what it is about, the unit that checkers divide a history by; None for an operation on many keys.
-        result: what it returned, when it is ok; the error's text, when it failed.
+        key: the object of the operation, by which checkers divide a history; None for an operation on several keys.
+        result: its result if it is ok; the text of the error if it failed.
         called: when it was called, in seconds of the history's clock.
-        returned: when the client had its answer, or gave up waiting; None while it waits.
+        returned: when the client had its answer, or gave up; None while it waits.
     """
 
     client: str | int
@@ -55,15 +55,15 @@ class Operation:
     _clock: Callable[[], float] = field(default=_no_clock, repr=False, compare=False)
 
     def ok(self, result: Any = None) -> None:
-        """It took effect and returned this; lists and dicts are kept as they are now, not as they become."""
+        """It took effect and returned this value, which is copied."""
         self._end("ok", _copy(result))
 
     def fail(self, error: object = None) -> None:
-        """It certainly did not take effect and never will. In doubt it is `unknown`."""
+        """It did not take effect, and never will. Use `unknown` in doubt."""
         self._end("fail", None if error is None else str(error))
 
     def unknown(self) -> None:
-        """The client gave up: it may have taken effect, may yet do so, or never."""
+        """The client gave up: the operation may have taken effect, or may still do so."""
         self._end("unknown", None)
 
     def _end(self, status: Status, result: Any) -> None:
@@ -78,7 +78,7 @@ class Operation:
         return _encode(self._members(), self)
 
     def as_stored_line(self) -> str:
-        """The same with its format, for a file that outlives this version."""
+        """The same with the format, for files."""
         return _encode({**self._members(), "format": FORMAT}, self)
 
     def _members(self) -> dict[str, Any]:
@@ -133,13 +133,13 @@ class Operation:
 
 
 class History:
-    """The operations of a run, in the order of their calls; recorded live, or loaded.
+    """The operations of a run, in the order of their calls.
 
-    All clients of a history share its clock, and no two events have the same time: where the clock stands still, an
-    event is dated the smallest step after the one before, so that what happened first is known to have.
+    All clients share the history's clock, and no two events have the same time: if the clock stands still, an event
+    gets the next greater float, so that the order is known.
 
     Args:
-        clock: seconds that never go back, the same for every host: the running loop's true time unless given.
+        clock: returns seconds, never goes back, and is the same for all hosts; by default the running loop's true time.
     """
 
     def __init__(self, clock: Callable[[], float] | None = None) -> None:
@@ -148,7 +148,7 @@ class History:
         self._last = -math.inf
 
     def begin(self, client: str | int, op: str, key: Any = None, args: Iterable[Any] = ()) -> Operation:
-        """An operation of `client` is being called now; end it with its `ok`, `fail` or `unknown`."""
+        """Begin an operation of `client`. Call its `ok`, `fail` or `unknown` at the end."""
         operation = Operation(
             client, op, key, [_copy(arg) for arg in args], called=self._now(), _clock=self._now
         )
@@ -164,13 +164,13 @@ class History:
         return (operation.as_line() for operation in self.operations)
 
     def save(self, path: str | Path) -> None:
-        """Write the history to a file of JSON lines, over what was there."""
+        """Write the history to a file of JSON lines, which is overwritten."""
         with Path(path).open("w", encoding="utf-8", newline="\n") as file:
             file.writelines(f"{operation.as_stored_line()}\n" for operation in self.operations)
 
     @classmethod
     def from_lines(cls, lines: Iterable[str], clock: Callable[[], float] | None = None) -> History:
-        """A history from its JSON lines, to be read or gone on with; empty lines are passed over.
+        """A history from its JSON lines. It can be continued. Empty lines are ignored.
 
         Raises:
             HistoryError: a line is not an operation; the message has its number.
@@ -222,7 +222,7 @@ def freeze(value: Any) -> Hashable:
 
 
 def shorten(value: Any) -> str:
-    """The value for a person: of a long list its end, where what is new stands."""
+    """The value for people: of a long list only the end, which has the latest elements."""
     if isinstance(value, list | tuple):
         shown = [repr(part) for part in value]
         if len(shown) > _LONG_LIST:
@@ -250,7 +250,7 @@ def _encode(value: Any, operation: Operation) -> str:
 
 
 def _copy(value: Any) -> Any:
-    """The value as it is now: whoever gave it may go on changing it."""
+    """A copy of the value, since the caller may change it."""
     if isinstance(value, list | tuple):
         return [_copy(part) for part in value]
     if isinstance(value, dict):

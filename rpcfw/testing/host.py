@@ -1,7 +1,7 @@
 """A simulated host: a disk, a clock that may be wrong, and processes that crash, restart, pause and stop.
 
-What a crash means follows from its three parts: the network host loses its power, the disk keeps what a disk keeps, and
-no code of the old life ever runs again. After FoundationDB's simulated machines (Zhou et al., SIGMOD 2021).
+In a crash the host's connections vanish, its disk keeps what was synced, and its code stops without running any further
+line. After FoundationDB's simulated machines (Zhou et al., SIGMOD 2021).
 """
 
 from __future__ import annotations
@@ -23,44 +23,44 @@ from rpcfw.testing.network import Network
 
 T = TypeVar("T")
 Main = Callable[["Host"], Coroutine[Any, Any, Any]]
-"""What a host runs; called again after each restart."""
+"""The main function of a host, which is called again after each restart."""
 
 
 class Crashed(Exception):
-    """The host that was to give a result has crashed."""
+    """The host has crashed before there was a result."""
 
 
 class PowerLoss(asyncio.CancelledError):
-    """Ends the code that has reached a crash point, quietly. What it still does reaches neither disk nor network."""
+    """Ends the code that has reached a crash point. What it still does reaches neither disk nor network."""
 
 
 class Watcher(Protocol):
-    """Who is told what happens to hosts."""
+    """Is told what happens to hosts."""
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
         """Note it."""
 
     def failed(self, host: str, error: BaseException) -> None:
-        """The main of a host has raised an error."""
+        """The main function of a host has raised an error."""
 
     def raised(self, host: str, error: BaseException) -> None:
         """A handler on a host has raised an error that its interface does not declare."""
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """The handler that makes the attempts of a client which a host has made."""
+        """Wrap the handler that makes the attempts of a client on a host."""
         ...
 
 
 class Life:
-    """A host from one boot to the next crash: the identity that tasks, timers and callbacks carry.
+    """A host from one start to the next crash. Tasks, timers and callbacks belong to it.
 
     Attributes:
-        host: whose life it is.
-        disk: the host's disk, for as long as this life lasts.
-        dead: its power is gone; the loop runs nothing of it any more.
-        mains: what was started on it from outside.
-        results: what they are to give.
-        left: what was lost with its power, to be dropped without running a line of it.
+        host: the host.
+        disk: the host's disk, which cannot be used after this life.
+        dead: it has lost its power; the loop runs none of its code any more.
+        mains: the tasks that were started on it from outside.
+        results: the futures for their results.
+        left: objects that are to be discarded without running their code.
     """
 
     def __init__(self, host: Host, disk: Disk) -> None:
@@ -80,8 +80,8 @@ class Life:
         return self.host.name
 
     def reach(self, point: str) -> None:
-        """Its code is at a `crash_point`."""
-        if not self.dead:
+        """Its code has reached a `crash_point`."""
+        if not self.dead and point in self.host._armed:
             self.host.reach(point)
 
     def raised(self, error: BaseException) -> None:
@@ -90,7 +90,7 @@ class Life:
             self.host.raised(error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """The handler that makes the attempts of a client which it has made."""
+        """Wrap the handler that makes the attempts of a client on this host."""
         return self.host.around_attempts(handler, client)
 
     def local(self, true_s: float, /) -> float:
@@ -107,8 +107,8 @@ class Host:
     """One machine of a simulated cluster. Make it with `Simulation.host`.
 
     Attributes:
-        name: how others reach it: ``tcp://name:7000``.
-        crashes: how often it has crashed.
+        name: its name in URLs, such as ``tcp://name:7000``.
+        crashes: number of crashes.
     """
 
     def __init__(
@@ -133,15 +133,12 @@ class Host:
 
     @property
     def is_up(self) -> bool:
-        """Whether it has power; a paused host has."""
+        """Whether it has power, which a paused host has."""
         return self._life is not None
 
     @property
     def disk(self) -> Disk:
-        """What it keeps over a crash, as far as it was synced.
-
-        Code that runs on the host has it only until the next crash: what outlives that cannot write any more.
-        """
+        """Its disk, which keeps synced data over a crash. Code of the host can use it only until the next crash."""
         life = current_host()
         return life.disk if isinstance(life, Life) and life.host is self else self._disk
 
@@ -156,7 +153,7 @@ class Host:
         return self._true_from + (local_s - self._local_from) / self._rate
 
     def drift(self, rate: float) -> None:
-        """Let its clock count `rate` seconds in each true one from now on; 1 is right."""
+        """Let its clock run at `rate` seconds per true second from now on; 1 is correct."""
         if not rate > 0:
             raise ValueError(f"rate={rate!r} must be above 0: a clock does not stand still or go back")
         now = self._loop.global_time()
@@ -167,10 +164,10 @@ class Host:
     # ------------------------------------------------------------------------------------------ life and death
 
     def run(self, main: Main) -> asyncio.Future[Any]:
-        """Switch it on, or use it as it runs, and run `main(host)` on it, again after each restart.
+        """Run `main(host)` on it, now and after each restart; switch it on if it is off.
 
-        Returns a future of what this run gives; a crash fails it with `Crashed`. An error that it raises fails the
-        whole simulation, as a service that ends by itself is a fault of its own.
+        Returns a future for the result of this run, which fails with `Crashed` after a crash. An error that `main`
+        raises fails the whole simulation.
         """
         self._main = main
         result = self._start(main, f"main of {self.name}")
@@ -178,7 +175,7 @@ class Host:
         return result
 
     def call(self, function: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
-        """Run one coroutine function on it, such as a client's calls. What it raises is its caller's affair."""
+        """Run one coroutine function on it, such as a client's calls. Its errors are raised to the caller only."""
         return self._start(lambda _: function(), f"call on {self.name}")
 
     def _start(self, main: Main, name: str) -> asyncio.Future[Any]:
@@ -192,7 +189,7 @@ class Host:
         task = self._loop.create_task(main(self), name=name, context=context)
         self._life.results.add(result)
         result.add_done_callback(self._life.results.discard)
-        self._life.mains.add(task)  # nobody else need know of it, and asyncio itself does not keep tasks
+        self._life.mains.add(task)  # asyncio itself keeps no reference to tasks
         task.add_done_callback(self._life.mains.discard)
         task.add_done_callback(lambda ended: _pass_on(ended, result), context=Context())
         return result
@@ -203,10 +200,10 @@ class Host:
             self._watcher.failed(self.name, error)
 
     def crash(self, *, torn: bool = True, bit_rot: float | None = None) -> None:
-        """Take its power: nothing it was doing goes on, its links vanish, its disk keeps what was synced.
+        """Cut its power: its connections vanish, and its disk keeps only what was synced.
 
-        `torn` and `bit_rot` are those of `Disk.crash`. Not one line of what ran on it runs any more: no ``finally``, no
-        callback, and no ``__del__`` of what only it had.
+        `torn` and `bit_rot` are those of `Disk.crash`. None of its code runs any more: no ``finally``, no callback, and
+        no ``__del__``.
         """
         life = self._life
         if life is None:
@@ -221,33 +218,33 @@ class Host:
         life.left.clear()
         for line in self._disk.crash(torn=torn, bit_rot=bit_rot):
             self._watcher.saw("disk", self.name, line)
-        self._disk.powered = False  # nothing that runs elsewhere may use it either
+        self._disk.powered = False  # code that runs elsewhere may not use it either
         closing = [_forget(task) for task in tasks]
         life.mains.clear()
-        del tasks  # no reference is left but those that are dropped now
+        del tasks  # so that no other reference is left
         discard(closing, kept)
         for result in [*life.results]:
-            if not result.done():  # one that has just ended is forgotten in the next turn
+            if not result.done():  # one that has just ended is only removed in the next turn
                 result.set_exception(Crashed(f"{self.name} crashed"))
-                result.exception()  # nobody may be waiting
+                result.exception()  # there may be nobody who waits for it
 
     def _cut_power(self, life: Life) -> None:
-        gc.collect()  # what had been dropped by now may still say so
+        gc.collect()  # finalizers of earlier garbage may still run
         self._watcher.saw("crash", self.name)
         life.dead = True
         life.left += [*self._network.cut(self.name), *self._loop.bury(life)]
 
     def crash_at(self, point: str) -> asyncio.Future[None]:
-        """Let it crash when its code next reaches ``crash_point(point)``. The future tells when it has.
+        """Let it crash when its code next reaches ``crash_point(point)``. The future is done after the crash.
 
-        Cancel the future to let it pass.
+        Cancel the future to let the code pass.
         """
         crashed: asyncio.Future[None] = self._loop.create_future()
         self._armed.setdefault(point, []).append(crashed)
         return crashed
 
     def reach(self, point: str) -> None:
-        """Its code is at a crash point: see `crash_at`. Raises PowerLoss if that is its end."""
+        """Its code has reached a crash point. Raises PowerLoss if it is to crash there; see `crash_at`."""
         waiting = [crashed for crashed in self._armed.pop(point, ()) if not crashed.done()]
         life = self._life
         if life is None or not waiting:
@@ -262,7 +259,7 @@ class Host:
         self._watcher.raised(self.name, error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """The handler that makes the attempts of a client which it has made."""
+        """Wrap the handler that makes the attempts of a client on this host."""
         return self._watcher.around_attempts(handler, client)
 
     def _crash_at_point(self, waiting: list[asyncio.Future[None]]) -> None:
@@ -272,11 +269,11 @@ class Host:
                 crashed.set_result(None)
 
     def close_files(self) -> None:
-        """The simulation is over, and with it all that has files open."""
+        """Close all files at the end of the simulation."""
         self._disk.close()
 
     def restart(self) -> asyncio.Future[Any]:
-        """Switch it on again after a crash, and run its main on what the disk kept. Raises RuntimeError if it is up."""
+        """Switch it on again after a crash, and run its main function. Raises RuntimeError if it is up."""
         if self._life is not None:
             raise RuntimeError(f"{self.name} is up; crash() or stop() it first")
         if self._main is None:
@@ -285,21 +282,23 @@ class Host:
         return self.run(self._main)
 
     def pause(self) -> None:
-        """Stop its processor, as SIGSTOP does; the network goes on to deliver into its buffers."""
+        """Stop its processor, as SIGSTOP does. The network still delivers into its buffers."""
         if self._life is not None and not self._paused:
             self._paused = True
             self._watcher.saw("pause", self.name)
             self._loop.hold(self._life)
 
     def resume(self) -> None:
-        """Let it go on after `pause`."""
+        """Continue after `pause`."""
         if self._life is not None and self._paused:
             self._paused = False
             self._watcher.saw("resume", self.name)
             self._loop.release(self._life)
 
     async def stop(self) -> None:
-        """Cancel what runs on it and wait for its end, as SIGTERM does; then it is off. Call it from outside."""
+        """Cancel all that runs on it, wait for the end, as with SIGTERM, and switch it off. Call it from outside the
+        host.
+        """
         life = self._life
         if life is None:
             return
@@ -309,7 +308,7 @@ class Host:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        gc.collect()  # the end of a process may still say what it has to
+        gc.collect()  # finalizers may still run at the end of a process
         self._watcher.saw("stop", self.name)
         self._life, life.dead = None, True
         discard([], [*self._network.cut(self.name), *self._loop.bury(life)])
@@ -322,7 +321,7 @@ class Host:
 
 
 def _forget(task: asyncio.Task[Any]) -> Callable[[], object]:
-    """Let asyncio know nothing more of a task that ends nowhere; what closes it."""
+    """Remove a task from asyncio's books. Returns the function that closes its coroutine."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # that is meant
     asyncio.tasks._unregister_task(task)
     return task.get_coro().close

@@ -1,5 +1,6 @@
-"""One simulated file without its name: what programs see, what the disk surely has, the changes in between, and what
-a crash makes of them. Names and open files live in `disk`.
+"""The content of a simulated file: as programs see it, as it is on the disk, and the changes in between.
+
+Names and open files are in `disk`.
 """
 
 from __future__ import annotations
@@ -8,9 +9,9 @@ import random
 from typing import NamedTuple, TypeAlias
 
 SECTOR_BYTES = 512
-"""What a drive writes at once; a torn write ends at such a boundary half of the time, and anywhere the other half."""
+"""The unit in which a drive writes. Half of all torn writes end at such a boundary, the others anywhere."""
 WRITEBACK_CHANGES = 4_096
-"""Unsynced changes beyond this many reach the disk by themselves, oldest first, as a kernel's writeback has it."""
+"""When there are more unsynced changes, the oldest ones are written to the disk, as by a kernel's writeback."""
 
 
 class Write(NamedTuple):
@@ -20,10 +21,14 @@ class Write(NamedTuple):
     data: bytes
 
     def apply(self, content: bytearray) -> None:
-        """Make the change; a gap before it becomes zeros."""
-        if self.offset > len(content):
-            content.extend(bytes(self.offset - len(content)))
-        content[self.offset : self.offset + len(self.data)] = self.data
+        """Apply it; a gap before it is filled with zeros."""
+        offset, data, size = self.offset, self.data, len(content)
+        if offset > size:
+            content.extend(bytes(offset - size))
+        if offset >= size:
+            content += data  # a slice would copy it twice
+        else:
+            content[offset : offset + len(data)] = data
 
 
 class Truncate(NamedTuple):
@@ -32,7 +37,7 @@ class Truncate(NamedTuple):
     size: int
 
     def apply(self, content: bytearray) -> None:
-        """Make the change; what is added becomes zeros."""
+        """Apply it; what is added is filled with zeros."""
         content.extend(bytes(max(0, self.size - len(content))))
         del content[self.size :]
 
@@ -41,7 +46,7 @@ Change: TypeAlias = Write | Truncate
 
 
 class Inode:
-    """A file as programs see it (`cached`), as the disk surely has it (`durable`), and the changes in between."""
+    """The content as programs see it (`cached`), as it is on the disk (`durable`), and the changes in between."""
 
     __slots__ = ("cached", "durable", "unsynced")
 
@@ -51,29 +56,30 @@ class Inode:
         self.unsynced: list[Change] = []
 
     def change(self, change: Change) -> None:
-        """Let programs see a change."""
+        """Apply a change to what programs see."""
         change.apply(self.cached)
         self.unsynced.append(change)
         if len(self.unsynced) > WRITEBACK_CHANGES:
             self.write_back(WRITEBACK_CHANGES // 2)
 
     def write_back(self, changes: int) -> None:
-        """Bring the oldest so many unsynced changes to the disk."""
+        """Write the oldest unsynced changes to the disk, up to this number."""
         for change in self.unsynced[:changes]:
             change.apply(self.durable)
         del self.unsynced[:changes]
 
     def give_up(self, rng: random.Random) -> None:
-        """A sync has failed: a part is on the disk, and the rest never will be, though programs go on seeing it.
+        """A sync has failed: a part of the changes is on the disk, and the rest is never written, though programs still
+        see it.
 
-        So Linux has it, and no later sync says so (Rebello et al., "Can Applications Recover from fsync Failures?",
-        USENIX ATC 2020).
+        Linux behaves like this, and no later sync reports it (Rebello et al., "Can Applications Recover from fsync
+        Failures?", USENIX ATC 2020).
         """
         self.write_back(rng.randint(0, len(self.unsynced)))
         self.unsynced.clear()
 
     def settle(self, rng: random.Random, torn: bool, holes: bool) -> list[str]:
-        """Lose power: `durable` becomes what is left, and nothing is unsynced. Returns what was lost."""
+        """Lose power: decide which unsynced changes are on the disk. Returns what was lost."""
         content, unsynced = self.durable, self.unsynced
         losses: list[str] = []
         kept = unsynced[: rng.randint(0, len(unsynced))]
@@ -108,7 +114,7 @@ class Inode:
 
 
 def _cut(write: Write, rng: random.Random) -> int:
-    """How many bytes of a torn write are left: at least one, and not all."""
+    """Number of bytes that are left of a torn write: at least one, but not all."""
     end = write.offset + len(write.data)
     sectors = range(write.offset // SECTOR_BYTES + 1, (end - 1) // SECTOR_BYTES + 1)
     if sectors and rng.random() < 0.5:

@@ -1,7 +1,7 @@
 """Linearizability: could the operations of a history each have happened at one moment between call and return?
 
-Histories are divided by key, for linearizability is local (Herlihy and Wing, 1990), and what is wrong is cut down to
-what a person can follow. The search itself is `ordering.py`'s, the model of a key-value store `register.py`'s.
+Each key is checked by itself, since linearizability is local (Herlihy and Wing, 1990), and counterexamples are reduced
+to a few operations. The search is in `ordering`, the model of a key-value store in `register`.
 """
 
 from __future__ import annotations
@@ -13,18 +13,26 @@ from rpcfw.testing.history import Operation, freeze, shorten
 from rpcfw.testing.ordering import MAX_CONFIGURATIONS, Model, Search, return_time
 from rpcfw.testing.register import Register
 
-__all__ = ["MAX_CONFIGURATIONS", "Counterexample", "Model", "Verdict", "check_kv", "check_linearizable"]
+__all__ = [
+    "MAX_CONFIGURATIONS",
+    "Counterexample",
+    "LinearizabilityResult",
+    "Model",
+    "Verdict",
+    "check_kv",
+    "check_linearizable",
+]
 
 
 @dataclass(frozen=True)
 class Counterexample:
-    """Operations of one key that no order explains, whatever the key's other operations may have done.
+    """Operations on one key that are not consistent with any order, whatever the other operations did.
 
     Attributes:
-        operations: in order of their calls. Taking any one out, or letting it have happened at any later time or
-            never, leaves an order (unless `minimal` is False: then finding out took too long).
-        others: how many further operations of the key were free to happen at any time after their call, or never.
-        text: the same for a person: the operations, and where the longest order of them ends.
+        operations: in the order of their calls. All of them are needed for the contradiction, unless `minimal` is
+            False: then the search took too long.
+        others: number of further operations on the key, which do not matter.
+        text: a description: the operations, and how far they can be ordered.
     """
 
     key: Hashable
@@ -38,13 +46,13 @@ class Counterexample:
 
 
 @dataclass(frozen=True)
-class Verdict:
-    """What became of a history's keys; true when every one is linearizable.
+class LinearizabilityResult:
+    """The result for a history; true if every key is linearizable.
 
     Attributes:
-        checked: how many operations were looked at.
+        checked: number of operations.
         counterexamples: one for each key that is not linearizable.
-        undecided: keys whose search was given up, see `MAX_CONFIGURATIONS`.
+        undecided: keys for which the search was given up; see `MAX_CONFIGURATIONS`.
     """
 
     checked: int
@@ -62,24 +70,29 @@ class Verdict:
         return "\n".join(parts)
 
 
-def check_kv(history: Iterable[Operation], max_configurations: int = MAX_CONFIGURATIONS) -> Verdict:
-    """Check a key-value history: read, write, cas and delete on independent keys, as `Register` has them."""
+Verdict = LinearizabilityResult
+
+
+def check_kv(
+    history: Iterable[Operation], max_configurations: int = MAX_CONFIGURATIONS
+) -> LinearizabilityResult:
+    """Check a key-value history: the operations of a `Register` (read, write, cas, delete) on independent keys."""
     return check_linearizable(history, Register(), max_configurations)
 
 
 def check_linearizable(
     history: Iterable[Operation], model: Model, max_configurations: int = MAX_CONFIGURATIONS
-) -> Verdict:
+) -> LinearizabilityResult:
     """Check a history against a model, each key by itself.
 
-    Operations that ended at the very instant another was called count as concurrent with it. Failed operations are
-    passed over; unknown ones may have happened at any time after their call, or never.
+    An operation that ended at the same time as another was called counts as concurrent. Failed operations are ignored;
+    unknown ones may have happened at any time after their call, or never.
 
     Args:
-        max_configurations: bounds the memory: a key that needs more is reported as undecided.
+        max_configurations: limits the memory; a key that needs more is reported as undecided.
 
     Raises:
-        ValueError: an operation is none of the model's.
+        ValueError: the model does not have an operation.
     """
     parts: dict[Hashable, list[Operation]] = {}
     checked = 0
@@ -96,7 +109,7 @@ def check_linearizable(
         elif not linearizable:
             minimise = len(counterexamples) < _MAX_MINIMISED
             counterexamples.append(_explain(key, part, model, _EXPLAIN_STEPS if minimise else 0))
-    return Verdict(checked, tuple(counterexamples), tuple(undecided))
+    return LinearizabilityResult(checked, tuple(counterexamples), tuple(undecided))
 
 
 _MAX_MINIMISED = 5
@@ -116,7 +129,7 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
         return linearizable is False
 
     by_return = sorted((operation for operation in part if operation.status == "ok"), key=return_time)
-    low, high = 1, len(by_return)  # the prefix of `high` returns is wrong, that of `low - 1` not known to be
+    low, high = 1, len(by_return)  # the prefix of `high` returns has no order, that of `low - 1` may have one
     while low < high and budget[0] > 0:
         middle = (low + high) // 2
         if wrong(*_prefix(part, by_return, middle)):
@@ -125,7 +138,7 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
             low = middle + 1
     needed, free = _prefix(part, by_return, high)
     culprit = needed.pop()
-    needed.sort(key=model.only_reads, reverse=True)  # what was written tells more than who else has read it
+    needed.sort(key=model.only_reads, reverse=True)  # writes explain more than further reads
     chunk = max(1, len(needed) // 2)
     while needed and budget[0] > 0:
         start = 0
@@ -145,7 +158,9 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
 def _prefix(
     part: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
-    """The history as it stood at the `count`-th return: what was known then, in order of return, and what was not."""
+    """The history at the time of the `count`-th return: the known operations in order of return, and the unknown
+    ones.
+    """
     end = return_time(by_return[count - 1])
     known = by_return[:count]
     returned = set(map(id, known))

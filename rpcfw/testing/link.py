@@ -1,7 +1,7 @@
-"""A simulated link as a process sees it: asyncio's stream transport over a `TcpSocket`.
+"""SimLink: asyncio's stream transport over a simulated `TcpSocket`.
 
-Every callback of the protocol runs in the context of the code that opened or accepted the link, one kind of news at a
-time, so that an order of callbacks drawn at random cannot mix them up. Losses and delays are below.
+The callbacks of a protocol run in the context of the code that opened or accepted the link. Only one is scheduled at a
+time, so that a random order of callbacks cannot mix them up. Losses and delays happen below.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import Context
 
-from rpcfw.testing.tcp import Data, TcpSocket
+from rpcfw.testing.byte_queue import Data
+from rpcfw.testing.tcp import TcpSocket
 
 _HIGH_WATER_BYTES = 65_536
 _READ_BYTES = 262_144
@@ -31,7 +32,7 @@ class SimLink(asyncio.Transport):
         """Take over an open socket.
 
         Args:
-            context: the protocol is called in it, and in no other.
+            context: the protocol is only called in this context.
             lost: called after connection_lost.
         """
         super().__init__({"peername": socket.remote, "sockname": socket.local, "socket": None})
@@ -58,13 +59,13 @@ class SimLink(asyncio.Transport):
         return f"<SimLink {here}:{port} to {there}:{other}, {state}>"
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Tell another one from now on."""
+        """Use another protocol from now on."""
         self._protocol = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """Who is told."""
+        """The protocol."""
         if self._protocol is None:
-            raise RuntimeError("the link is lost, and has let go of its protocol")
+            raise RuntimeError("the link is lost, and has no protocol any more")
         return self._protocol
 
     # ------------------------------------------------------------------------------------------- writing
@@ -94,7 +95,7 @@ class SimLink(asyncio.Transport):
         self.write(b"".join(list_of_data))
 
     def write_eof(self) -> None:
-        """Send the end after what was written, and go on reading."""
+        """End the sending side after what was written, and continue reading."""
         if not self._closing and not self._eof_wanted:
             self._eof_wanted = True
             self._drain()
@@ -112,7 +113,7 @@ class SimLink(asyncio.Transport):
         return self._low, self._high
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the limits; asyncio's rules for what is left out."""
+        """Set the limits; defaults are those of asyncio."""
         if high is None:
             high = _HIGH_WATER_BYTES if low is None else 4 * low
         if low is None:
@@ -128,7 +129,7 @@ class SimLink(asyncio.Transport):
             self._tell(self._protocol.pause_writing)
 
     def _drain(self) -> None:
-        """Hand the system what it has room for, and the end behind it."""
+        """Pass on to the socket what it has room for, and the end after that."""
         while self._buffer and (room := self._socket.room):
             chunk = self._buffer.popleft()
             if len(chunk) > room:
@@ -144,11 +145,11 @@ class SimLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- reading
 
     def pause_reading(self) -> None:
-        """Deliver nothing more."""
+        """Stop calling data_received."""
         self._reading_paused = True
 
     def resume_reading(self) -> None:
-        """Deliver again."""
+        """Continue after `pause_reading`."""
         self._reading_paused = False
         self._wake()
 
@@ -157,7 +158,7 @@ class SimLink(asyncio.Transport):
         return not self._reading_paused and not self._closing
 
     def _read(self) -> None:
-        """Deliver what one read brings, or the end."""
+        """Deliver the result of one read, or the end."""
         if self._socket.readable:
             try:
                 self._deliver()
@@ -191,13 +192,13 @@ class SimLink(asyncio.Transport):
     # ---------------------------------------------------------------------------------------- what to do
 
     def _wake(self) -> None:
-        """See that `_turn` comes. Called from any context."""
+        """Schedule `_turn`. Called from any context."""
         if not self._scheduled and self._protocol is not None:
             self._scheduled = True
             self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        """Do what is next."""
+        """Make the next callback."""
         self._scheduled = False
         if not self._told_made:
             self._make()

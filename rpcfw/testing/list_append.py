@@ -1,8 +1,8 @@
-"""List-append histories: transactions that append to lists and read them; are they serializable, and if not, why?
+"""Checks whether transactions that append to lists and read them are serializable, and explains why not.
 
-A read of a list shows every append before it in order, so that the versions of a key follow from its reads, and the
-dependencies of transactions from its versions. After Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999).
-The graph and its cycles are `cycles.py`'s, what a transaction is `transactions.py`'s.
+A read shows all earlier appends in their order. So the versions of a key follow from its reads, and the dependencies
+between transactions from the versions. After Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999). The graph
+and its cycles are in `cycles`, the form of transactions in `transactions`.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ class Kind(enum.StrEnum):
 
 
 _MEANING = {
-    Kind.G0: "dirty write: transactions overwrote each other in a circle",
+    Kind.G0: "dirty write: transactions overwrote each other in a cycle",
     Kind.G1A: "aborted read: what a failed transaction appended was read",
     Kind.G1B: "intermediate read: a part of what a transaction appended to one key was read",
-    Kind.G1C: "circular information flow: each transaction saw or overwrote the one before, in a circle",
+    Kind.G1C: "circular information flow: each transaction saw or overwrote the one before, in a cycle",
     Kind.G_SINGLE: "read skew: a transaction read a state from before another one that it must come after",
     Kind.G2: "write skew: transactions each read what another then overwrote",
     Kind.LOST_UPDATE: "transactions read the same version of a key and appended to it, each as if alone",
@@ -51,7 +51,7 @@ _MEANING = {
 
 @dataclass(frozen=True)
 class Anomaly:
-    """One thing that cannot be, the transactions it takes, and the reason for a person."""
+    """One anomaly, with its transactions and an explanation."""
 
     kind: Kind
     transactions: tuple[Operation, ...]
@@ -65,7 +65,7 @@ class Anomaly:
 
 @dataclass(frozen=True)
 class Report:
-    """What a history of `checked` operations showed; true when nothing is wrong with it."""
+    """The result for a history of `checked` operations; true if there is no anomaly."""
 
     checked: int
     anomalies: tuple[Anomaly, ...]
@@ -75,7 +75,7 @@ class Report:
 
     @property
     def kinds(self) -> frozenset[Kind]:
-        """The kinds of the anomalies."""
+        """The kinds of anomalies that were found."""
         return frozenset(anomaly.kind for anomaly in self.anomalies)
 
     def __str__(self) -> str:
@@ -88,25 +88,25 @@ class Report:
 
 
 def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> Report:
-    """Find what keeps a history from being serializable; every anomaly reported is a proof, none means there is none.
+    """Find anomalies that prove that a history is not serializable. Without an anomaly it is.
 
     An operation `txn` has the args [["append", key, element], ["r", key, null], ...], and as its result the same with
     each null replaced by the list read (null is the empty one). Operations `append` [element] and `read` [], on the
-    operation's own key, are transactions of one step. Unknown transactions count once somebody has read from them.
+    operation's own key, are transactions of one step. Unknown transactions count if another one has read from them.
 
     Args:
-        strict: ask for strict serializability: the order must also be that of the clients' clocks.
+        strict: check strict serializability: the order must also agree with the clients' clocks.
 
     Raises:
-        ValueError: an operation is none of these, or two appends to a key are of the same element, so that what was
-            read does not tell which of them was seen.
+        ValueError: an operation is of another kind, or two appends to a key have the same element, so that reads cannot
+            tell them apart.
     """
     return _Check(list(history), strict).report()
 
 
 @dataclass(slots=True)
 class _Read:
-    """What a transaction saw of a key: the version others left, and the whole list with its own appends behind."""
+    """What a transaction has read of a key: the version before it, and the whole list with its own appends."""
 
     reader: int
     version: tuple[Hashable, ...]
@@ -124,7 +124,7 @@ class _KeyRecord:
 
 
 class _Check:
-    """One check of one history; transactions go by their place in it."""
+    """One check of one history; transactions are numbered by their place in it."""
 
     def __init__(self, operations: list[Operation], strict: bool) -> None:
         self.operations = operations
@@ -144,7 +144,7 @@ class _Check:
             self._depend_on_time()
 
     def report(self) -> Report:
-        """All that was found, cycles last."""
+        """All anomalies, cycles last."""
         for cycle in self.graph.cycles():
             names = [f"T{number}" for number in range(1, len(cycle.nodes) + 1)]
             lines: list[str] = []
@@ -159,7 +159,7 @@ class _Check:
         self.anomalies.append(Anomaly(kind, tuple(self.operations[number] for number in transactions), text))
 
     def _record(self, number: int, steps: list[Step]) -> None:
-        """Note a transaction's appends, and its reads by what others had left; see that it agrees with itself."""
+        """Record a transaction's appends and reads, and check that they are consistent with each other."""
         own: dict[Key, tuple[Hashable, ...]] = defaultdict(tuple)
         seen: dict[Key, tuple[Hashable, ...]] = {}
         for name, key, value in steps:
@@ -190,7 +190,7 @@ class _Check:
                 record.reads.append(_Read(number, version, value))
 
     def _commit_seen(self, record: _KeyRecord) -> None:
-        """An unknown transaction that somebody read from has happened."""
+        """Count unknown transactions that others have read from."""
         pending = {e: n for e, n in record.writer.items() if self.operations[n].status == "unknown"}
         if pending:
             for read in record.reads:
@@ -198,7 +198,7 @@ class _Check:
                     self.committed[pending.pop(element)] = True
 
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
-        """Infer the order of the key's versions: the longest read; False if elements come twice, and there is none."""
+        """Find the order of the key's versions, which is that of the longest read; False if an element occurs twice."""
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
         for read in record.reads:
@@ -274,7 +274,7 @@ class _Check:
                 )
 
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
-        """The appends of one transaction to a key are seen in its order, none without those before it."""
+        """Check that the appends of one transaction to a key are read in order, and none without the earlier ones."""
         for number, elements in record.appends.items():
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
@@ -299,7 +299,7 @@ class _Check:
             self._found(Kind.G1B, [writer, read.reader], text)
 
     def _depend_on_time(self) -> None:
-        """Each transaction comes after those that returned before its call; edges from the latest of them suffice."""
+        """Order each transaction after those that returned before its call. Edges from the latest are enough."""
         events: list[tuple[float, int, int]] = []
         for number, operation in enumerate(self.operations):
             if self.committed[number]:
@@ -335,11 +335,11 @@ class _Check:
 
 _MAX_SHOWN = 20
 _UNREAD_LINKED = 64
-"""A read comes before every append it does not show; of appends that no read shows, before so many, to bound edges."""
+"""The number of appends without a read that get an edge from each read that does not show them."""
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """For each length of a version the place of the next element that somebody appended, or the end."""
+    """For each length of a version, the index of the next appended element, or the end."""
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):
         following[at] = at if record.order[at] in record.writer else following[at + 1]

@@ -1,6 +1,6 @@
 """A simulated listener: asyncio's server object over the TCP of one host.
 
-It makes a protocol and a `SimLink` of each connection that arrives, in the context of the code that began to listen.
+It makes a protocol and a `SimLink` for each connection, in the context of the code that began to listen.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from rpcfw.testing.tcp import Address, TcpSocket
 
 
 class ListeningSocket:
-    """What is left of a socket where there is none: its name."""
+    """The name of a socket, for code that asks for a server's sockets."""
 
     family = sockets.AF_INET
     type = sockets.SOCK_STREAM
@@ -53,7 +53,7 @@ class SimServer(asyncio.AbstractServer):
         self._waiters: list[asyncio.Future[None]] = []
 
     def bind(self, addresses: Sequence[str], port: int, *, share: bool) -> None:
-        """Take the addresses, all with one port where 0 was asked for. Raises OSError; nothing stays taken then."""
+        """Bind to the addresses, all with the same port if it is 0. Raises OSError, after giving all of them back."""
         try:
             for address in addresses:
                 port = self._stack.ports.bind(address, port, self._accept, share=share)
@@ -64,7 +64,7 @@ class SimServer(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> tuple[ListeningSocket, ...]:
-        """One for each address, with the actual port; none once it is closed."""
+        """One for each address, with the actual port; empty after `close`."""
         return () if self._closed else tuple(ListeningSocket(name) for name, _ in self._names)
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
@@ -90,7 +90,7 @@ class SimServer(asyncio.AbstractServer):
             self.close()
 
     def close(self) -> None:
-        """Accept no more and give the addresses back; links that exist stay."""
+        """Stop listening. Links that were accepted stay open."""
         if self._closed:
             return
         self._closed, self._serving = True, False
@@ -116,7 +116,7 @@ class SimServer(asyncio.AbstractServer):
             await waiter
 
     def _accept(self, socket: TcpSocket) -> None:
-        """A connection is open. Runs in the network's context: nothing of the process happens here."""
+        """A connection was opened. This runs in the network's context, where no code of the process may run."""
         socket.changed = lambda: None
         context = self._context.copy()
         self._loop.call_soon(self._welcome, socket, context, context=context)

@@ -1,15 +1,14 @@
-"""An event loop in which waiting takes no time and every run with one seed is the same.
+"""SimLoop: an event loop in which waiting takes no time, and every run with one seed is the same.
 
-The network lies under this loop: what asyncio and the transports ask of a loop reaches simulated hosts. Nothing here
-knows how that network behaves, or what a host is beyond its clock. After trio's MockClock with autojump, and
-FoundationDB's simulator (Zhou et al., "FoundationDB: A Distributed Unbundled Transactional Key Value Store", 2021, 4).
+Its network methods lead to simulated hosts, so that asyncio and all transports run on it unchanged. The network itself
+and the hosts are elsewhere. After trio's MockClock with autojump, and FoundationDB's simulator (Zhou et al.,
+"FoundationDB: A Distributed Unbundled Transactional Key Value Store", 2021, 4).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import itertools
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import Executor
@@ -18,37 +17,36 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 from rpcfw.testing.clock import context_on, current_host, host_of, settle
 from rpcfw.testing.refusals import refusing
 from rpcfw.testing.sockets import SimSockets
-from rpcfw.testing.tasks import GeneratorsInOrder, SimFuture, SimTask
-from rpcfw.testing.virtual import Stuck, VirtualLoop, steady_garbage
+from rpcfw.testing.tasks import GeneratorsInOrder, SimFuture, SimHandlerTask, SimTask
+from rpcfw.testing.virtual import DeadlockError, Stuck, VirtualLoop, steady_garbage
 
 if TYPE_CHECKING:
     from rpcfw.testing.trace import Trace
 
-__all__ = ["SimLoop", "Stuck", "run"]
+__all__ = ["DeadlockError", "SimLoop", "Stuck", "run"]
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _EAGER = getattr(asyncio, "eager_task_factory", None)  # from Python 3.12 on
 _GRACE_S = 3_600.0
-"""How long what is cancelled at the end may take."""
+"""How long tasks may take to end after they were cancelled."""
 
 
 @refusing
 class SimLoop(SimSockets, VirtualLoop):
-    """asyncio's loop in virtual time, deterministic in its seed across processes and PYTHONHASHSEED.
+    """An asyncio loop in virtual time. Its runs are reproducible by the seed, also in other processes.
 
-    When nothing is ready the clock jumps to the next timer; when there is none either, running it raises `Stuck`. What
-    would touch the real world raises `Unsimulated`, but ``time.sleep`` and other calls that block without the loop
-    cannot be caught: they hold the whole simulation up for as long. Nor can the loop order sets of strings, which
-    iterate by PYTHONHASHSEED, sets of objects that hash by address, or chance that comes from elsewhere than the seed.
+    When nothing is ready the clock jumps to the next timer. Without a timer it raises `DeadlockError`. Real I/O and
+    blocking calls raise `RealIOError`. Three things are not reproducible: the order of sets of strings, which depends
+    on PYTHONHASHSEED, that of sets of objects that hash by address, and random numbers from other sources than `rng`.
 
     Args:
-        seed: of all that is drawn here; `rng` derives further sources from it.
-        permute: run what is ready in an order drawn from the seed: steps of tasks go anywhere within a turn, and so
-            do timers that hosts have set, due in one turn. Plain callbacks keep their order among themselves, which
-            asyncio promises. Sets of tasks and futures iterate in an order drawn from the seed as well.
-        limit_s: true seconds after which running raises `Stuck`, and may go on as long again; None: no limit.
+        seed: of all randomness; `rng` derives further generators from it.
+        permute: run what is ready in a random order: within a turn, steps of tasks and due timers of hosts may change
+            places. Plain callbacks keep their order, as asyncio guarantees. Sets of tasks and futures also iterate in a
+            random order.
+        limit_s: true seconds after which it raises `DeadlockError`; it can then run as long again. None for no limit.
     """
 
     _executor_shutdown_called: bool
@@ -56,13 +54,6 @@ class SimLoop(SimSockets, VirtualLoop):
     def __init__(self, seed: int = 0, *, permute: bool = False, limit_s: float | None = None) -> None:
         super().__init__(seed, permute=permute, limit_s=limit_s)
         self.trace: Trace | None = None
-        hashes = self.rng("hashes")
-        self.next_hash: Callable[[], int] = (
-            (lambda: hashes.getrandbits(60)) if permute else itertools.count(1).__next__
-        )
-        """A hash for a task or future."""
-        self.next_task = itertools.count(1).__next__
-        """A number for a task."""
         self._asyncgens = GeneratorsInOrder()
 
     # ------------------------------------------------------------------------------------------------ tasks
@@ -79,7 +70,7 @@ class SimLoop(SimSockets, VirtualLoop):
         context: contextvars.Context | None = None,
         **options: Any,
     ) -> asyncio.Task[T]:
-        """Make a task, as the task factory does if one is set; asyncio's eager one makes those of this loop."""
+        """Make a task, by the task factory if there is one. With asyncio's eager factory it is an eager one."""
         if context is not None:
             settle(context)
         factory = self.get_task_factory()
@@ -91,29 +82,37 @@ class SimLoop(SimSockets, VirtualLoop):
         return SimTask(coro, loop=self, name=name, context=context, **options)
 
     def start_task(
-        self, coro: Coroutine[Any, Any, T], *, loop: object = None, name: str | None = None
+        self,
+        coro: Coroutine[Any, Any, T],
+        *,
+        loop: object = None,
+        name: str | None = None,
+        late: bool = False,
     ) -> asyncio.Task[T]:
-        """Make a task that runs at once until it first waits, where Python can; as the server does for handlers."""
-        eager: dict[str, Any] = {"eager_start": True} if sys.version_info >= (3, 12) else {}
-        return SimTask(coro, loop=self, name=name, **eager)
+        """Make a task that starts at once, if Python supports that and it is not to be late. Servers use it for
+        handlers.
+        """
+        if late or sys.version_info < (3, 12):
+            return SimHandlerTask(coro, loop=self, name=name)
+        return SimTask(coro, loop=self, name=name, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
-        """An empty context on the current host, for what outlives the code that makes it."""
+        """An empty context on the current host, for objects that outlive the calling code."""
         context = contextvars.Context()
         settle(context)
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Whether what was begun in a context goes on; it does not where its host has crashed."""
+        """Whether code of a context still runs, which it does not after a crash of its host."""
         host = host_of(context)
         return host is None or not host.dead
 
     def run_in_executor(
         self, executor: Executor | None, func: Callable[[Unpack[Ts]], T], *args: *Ts
     ) -> asyncio.Future[T]:
-        """Call a function in the next turn, in a copy of this context; no executor and no thread runs it.
+        """Call a function in the next turn, in a copy of this context, and not in a thread.
 
-        As in a thread there is no running loop in the function, but one that waits for the loop waits for ever.
+        There is no running loop in the function, as in a thread. A function that waits for the loop waits for ever.
         """
         self._check_closed()
         if executor is None and self._executor_shutdown_called:
@@ -130,7 +129,7 @@ class SimLoop(SimSockets, VirtualLoop):
             result = func(*args)
         except (SystemExit, KeyboardInterrupt):
             raise
-        except StopIteration as error:  # no future takes one, and whoever waits would wait for ever
+        except StopIteration as error:  # a future does not accept it
             told = RuntimeError(f"a function in an executor raised {error!r}")
             told.__cause__ = error
             future.set_exception(told)
@@ -142,7 +141,7 @@ class SimLoop(SimSockets, VirtualLoop):
             asyncio._set_running_loop(self)
 
     def _asyncgen_finalizer_hook(self, agen: AsyncGenerator[Any, Any]) -> None:
-        """End a generator that was dropped half way, on the host that began it; where that has crashed, not at all."""
+        """Close a generator that is garbage, on the host that began it, unless that has crashed."""
         may_run, host = self._asyncgens.take(agen)
         if may_run and not self.is_closed():
             self.call_soon_threadsafe(self._end_generator, agen, context=context_on(host))
@@ -151,7 +150,7 @@ class SimLoop(SimSockets, VirtualLoop):
         self.create_task(agen.aclose())
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Tell what went wrong, unless it is what a host that has crashed had left undone."""
+        """Report an error, unless it belongs to a host that has crashed."""
         task = context.get("task") or context.get("future")
         host = task.host if isinstance(task, SimTask) else current_host()
         if host is None or not host.dead:
@@ -164,10 +163,10 @@ class SimLoop(SimSockets, VirtualLoop):
         self._executor_shutdown_called = True
 
     def finish(self) -> None:
-        """Cancel what is left, in the order it was made, wait for its end, and close the loop.
+        """Cancel the tasks that are left, in the order they were made, wait for their end, and close the loop.
 
         Raises:
-            Stuck: it does not end.
+            DeadlockError: a task does not end.
         """
         for host in [*self._held]:
             self.release(host)
@@ -190,10 +189,10 @@ def run(
     permute: bool = False,
     limit_s: float | None = None,
 ) -> T:
-    """Run a coroutine function on a loop of its own, end what it leaves behind, and return what it returns.
+    """Run a coroutine function on a new loop, cancel the tasks that it leaves, and return its result.
 
     Raises:
-        Stuck: it waits for what never happens.
+        DeadlockError: it waits for what never happens.
     """
     with steady_garbage():
         loop = SimLoop(seed, permute=permute, limit_s=limit_s)

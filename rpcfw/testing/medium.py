@@ -1,7 +1,7 @@
-"""What lies between the simulated hosts: it decides when a parcel arrives, or why it does not, and tells the trace.
+"""Medium: the lowest layer of the simulated network. It decides when a parcel arrives, or whether it is lost.
 
-It knows hosts, ways and parcels; what is in a parcel, ports and links are above. All chance comes from the one
-generator it is given, all time from the loop: true time, which no host's drift touches.
+It knows hosts, the conditions between them, and parcels. Ports, links and the content of parcels are in the layers
+above. Times are true time, without the drift of any host.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from rpcfw.testing.conditions import LOOPBACK, Conditions
 from rpcfw.testing.trace import LOST, RECEIVE, SEND, Detail, Trace
 
 MAX_QUEUE_S = 1.0
-"""A datagram that would wait longer for its turn on a narrow way is lost, as in a router whose queue is full."""
+"""A datagram that would wait longer for bandwidth is lost, as in a router whose queue is full."""
 
 
 class Recorder(Protocol):
-    """Is told what happens; `rpcfw.testing.trace.Trace` is one."""
+    """Is told of events. `rpcfw.testing.trace.Trace` is one."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
-        """Something happened at a host, or to the whole network when `host` is empty."""
+        """Record an event at a host, or in the whole network when `host` is empty."""
 
 
-class Silence:
+class NoTrace:
     """Records nothing."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
-        """Pass it over."""
+        """Ignore the event."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -43,8 +43,8 @@ class NetHost:
     Attributes:
         name: what `getaddrinfo` resolves.
         address: 10.0.0.1 and so on; 127.0.0.1 is each host itself.
-        alive: False while its power is off: what reaches it is lost.
-        slowness: how many times longer its trips take.
+        alive: False while its power is off; parcels to it are then lost.
+        slowness: factor for the time of all trips from and to it.
     """
 
     name: str
@@ -55,16 +55,16 @@ class NetHost:
 
 @dataclasses.dataclass(slots=True)
 class Parcel:
-    """What goes from a host to an address.
+    """A unit that is sent from a host to an address.
 
     Attributes:
-        text: for the trace; a parcel without one is a bare acknowledgement, which is not recorded and waits for no
-            other parcel.
-        size: bytes, headers not counted.
-        not_before: it arrives no earlier: the segments of one link stay in order.
-        datagram: it may also arrive twice, late, or find a queue full.
-        certain: chance does not lose it. Resets are: where one gets lost nobody sends it again, and the link is half
-            open for good, which is what `Network.cut` and `Network.partition` are for.
+        text: for the trace. A parcel without a text is a bare acknowledgement: it is not recorded, and uses no
+            bandwidth.
+        size: in bytes, without headers.
+        not_before: the earliest arrival, which keeps the segments of a link in order.
+        datagram: it may also arrive twice or late, or find a full queue.
+        certain: it is never lost at random. Resets are not, since nobody would send them again. For half-open links use
+            `Network.cut` and `Network.partition`.
     """
 
     source: NetHost
@@ -78,18 +78,18 @@ class Parcel:
 
 @dataclasses.dataclass(slots=True)
 class Trip:
-    """When a parcel has left its host, and when it arrives if nothing happens to it; true time in seconds."""
+    """When a parcel leaves its host, and when it would arrive; true time in seconds."""
 
     departs: float
     arrives: float
 
 
 Arrive = Callable[[NetHost], None]
-"""Called, in a context of its own, once for each time that a parcel reaches its host."""
+"""Called in a separate context each time a parcel reaches its host."""
 
 
 class Medium:
-    """The ways between all hosts."""
+    """The network between all hosts."""
 
     def __init__(self, rng: random.Random, trace: Recorder, default: Conditions) -> None:
         self.rng = rng
@@ -97,7 +97,7 @@ class Medium:
         self._carried = trace.carried if isinstance(trace, Trace) else _recorded_by(trace)
         self.default = default
         self.extra_loss = 0.0
-        """The probability with which parcels are lost beyond what their way loses."""
+        """The probability that a parcel is lost, in addition to the loss between its hosts."""
         self.hosts: dict[str, NetHost] = {}
         self._by_address: dict[str, NetHost] = {}
         self._conditions: dict[tuple[str, str], Conditions] = {}
@@ -119,27 +119,27 @@ class Medium:
         return host
 
     def at(self, source: NetHost, address: str) -> NetHost | None:
-        """The host that an address means to `source`; None when there is none."""
+        """The host of an address as seen by `source`; None if there is none."""
         return source if address.startswith("127.") else self._by_address.get(address)
 
     def set_way(self, source: str, target: str, conditions: Conditions) -> None:
-        """Change one way."""
+        """Set the conditions in one direction."""
         self._conditions[source, target] = conditions
 
     def way(self, source: NetHost, target: NetHost | None) -> Conditions:
-        """What the way between two hosts is like."""
+        """The conditions from one host to another."""
         if target is None:
             return self.default
         usual = LOOPBACK if source is target else self.default
         return self._conditions.get((source.name, target.name), usual) if self._conditions else usual
 
     def block(self, source: str, target: str) -> None:
-        """Let nothing through one way; a host is never cut off from itself."""
+        """Block one direction; a host can always reach itself."""
         if source != target:
             self._blocked.add((source, target))
 
     def unblock(self, source: str | None = None, target: str | None = None) -> None:
-        """Let everything through again, one way or everywhere."""
+        """Unblock one direction, or all."""
         if source is None or target is None:
             self._blocked.clear()
         else:
@@ -149,7 +149,7 @@ class Medium:
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The loop that this network lives on: the one running when it was first used."""
+        """The loop of this network: the one that was running when it was first used."""
         return self._loop or self._settle()
 
     def _settle(self) -> asyncio.AbstractEventLoop:
@@ -179,7 +179,7 @@ class Medium:
     # --------------------------------------------------------------------------------------------- trips
 
     def carry(self, parcel: Parcel, arrive: Arrive) -> Trip:
-        """Send a parcel on its way. A host without power sends nothing."""
+        """Send a parcel. A host without power sends nothing."""
         now = self.now()
         source = parcel.source
         if not source.alive:
@@ -255,7 +255,7 @@ class Medium:
 
 def _call_at_in(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.TimerHandle]:
     def call_at(when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        # A context each: one that is entered, as while a timer of the network runs, cannot be entered again.
+        # a new context for each, since a context that is in use cannot be entered again
         return loop.call_at(when_s, callback, *args, context=Context())
 
     return call_at

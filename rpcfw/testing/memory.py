@@ -1,6 +1,6 @@
-"""A server and a client of it in one process, joined in memory: the least that a service's own test needs.
+"""in_memory: a server and its client in one process, connected in memory, for simple tests of a service.
 
-No ports, no files, no network of any kind, simulated or real; it runs on whatever loop the test runs on.
+There are no ports, no files and no network, real or simulated. It runs on any loop.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from msgspec import UNSET, UnsetType
 import rpcfw
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport
+
+__all__ = ["in_memory"]
 
 _QUIET = rpcfw.Limits(block_threshold_s=None)
 """Without the watchdog, which is a thread."""
@@ -29,18 +31,18 @@ async def in_memory(
     timeout_s: float | None = 10.0,
     observers: Sequence[rpcfw.Observer] = (),
 ) -> AsyncIterator[rpcfw.Client]:
-    """Serve implementations and give a client of them, while it is entered.
+    """A context manager that serves implementations, and returns a client.
 
         async with in_memory(Shop()) as client:
             assert await client.stub(Orders).get(7) == Order(7)
 
     Args:
-        implementations: as for `rpcfw.serve`; tracebacks of unexpected errors are sent to the client.
+        implementations: as for `rpcfw.serve`. The client gets the tracebacks of unexpected errors.
         middleware: the server's.
         client_middleware: the client's, with the retries that `rpcfw.connect` gives it.
         retry: the client's, as for `rpcfw.connect`.
-        limits: the server's; without its watchdog unless given.
-        timeout_s: of unary calls where neither the interface nor the call says otherwise.
+        limits: the server's; by default without the watchdog.
+        timeout_s: the default timeout of unary calls.
         observers: are told of each call by the server and by the client.
     """
     transports = {"mem": MemoryTransport()}

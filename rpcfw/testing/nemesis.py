@@ -1,7 +1,7 @@
-"""The one who injects the faults of a schedule into a cluster, each at its time, and undoes them.
+"""Nemesis: injects the faults of a schedule into a cluster, each at its time, and undoes them.
 
-What a fault does to hosts and network is the cluster's affair; here is when, and what happens where faults overlap.
-The name and the idea are Jepsen's.
+It decides when, and what applies while faults overlap. The cluster implements their effects. The name and the idea are
+Jepsen's.
 """
 
 from __future__ import annotations
@@ -12,24 +12,34 @@ from typing import Any, Protocol, cast
 
 from rpcfw.testing.schedule import KINDS, Fault, Group, Kind, Schedule, random_schedule
 
-__all__ = ["HEAL", "KINDS", "Cluster", "Fault", "Kind", "Nemesis", "Schedule", "random_schedule"]
+__all__ = [
+    "HEAL",
+    "KINDS",
+    "Cluster",
+    "Fault",
+    "FaultTarget",
+    "Kind",
+    "Nemesis",
+    "Schedule",
+    "random_schedule",
+]
 
 HEAL = "heal"
-"""What the trace calls the end of a fault, of whatever kind."""
+"""The kind of event in the trace for the end of any fault."""
 
 
-class Cluster(Protocol):
-    """What faults happen to. Only `crash` and `restart` take turns of the loop; the others act at once.
+class FaultTarget(Protocol):
+    """A cluster that faults can be injected into. Only `crash` and `restart` are coroutines; the others act at once.
 
-    Faults of the same host may overlap; the nemesis then calls these so that each is in force until its own end.
+    Faults of one host may overlap. The nemesis calls these methods so that each fault lasts until its own end.
     """
 
     async def crash(self, host: str) -> None:
-        """Cut its power. A host that is paused is no longer so afterwards: its pause went with its process."""
+        """Cut its power. This also ends a pause."""
         ...
 
     async def restart(self, host: str) -> None:
-        """Start it again after a crash, not paused. Its network is as slow and its clock as wrong as before."""
+        """Start it again after a crash. Its network is as slow and its clock as wrong as before."""
         ...
 
     def pause(self, host: str) -> None:
@@ -37,11 +47,11 @@ class Cluster(Protocol):
         ...
 
     def resume(self, host: str) -> None:
-        """Let it go on after `pause`."""
+        """Continue after `pause`."""
         ...
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool) -> None:
-        """Lose what passes between the groups, if `one_way` only what `group_a` sends; they may be apart already."""
+        """Lose all messages between the groups, or with `one_way` only those from `group_a`. May be called again."""
         ...
 
     def heal(self, group_a: Group, group_b: Group) -> None:
@@ -49,50 +59,53 @@ class Cluster(Protocol):
         ...
 
     def slow(self, host: str, factor: float) -> None:
-        """Make its network so many times slower than usual; 1 is the usual. Also called while it is down."""
+        """Make its network slower by this factor; 1 is normal. Also called while it is down."""
         ...
 
     def drift(self, host: str, rate: float) -> None:
-        """Let its clock count so many seconds in a true one from now on; 1 is right. Also called while it is down."""
+        """Let its clock run at this rate, in seconds per true second; 1 is correct. Also called while it is down."""
         ...
 
     def lossy(self, probability: float) -> None:
-        """Lose so many more messages, everywhere, than the network's own conditions do; 0 is the usual."""
+        """Lose additional messages everywhere with this probability; 0 is normal."""
         ...
 
     def record(self, kind: str, host: str, text: str) -> None:
-        """Note a fault in the trace; `host` is "" where it befalls more than hosts of their own."""
+        """Record a fault in the trace; `host` is "" if it concerns the network or several hosts."""
         ...
 
 
-class ClusterWithPoints(Cluster, Protocol):
-    """What a schedule needs whose crashes wait for a `crash_point`."""
+Cluster = FaultTarget
+
+
+class FaultTargetWithPoints(FaultTarget, Protocol):
+    """A cluster for schedules with crashes at a `crash_point`."""
 
     def crash_at(self, host: str, point: str) -> None:
-        """Cut its power when its code next reaches this point. `crash` may come first, or after that."""
+        """Cut its power when its code next reaches this point. `crash` may be called before or after that."""
         ...
 
     async def pass_points(self, host: str) -> bool:
-        """Wait for no more points, and start the host again if one was reached; whether it was."""
+        """Remove its crash points, and start the host again if it has reached one; whether it has."""
         ...
 
 
-class ClusterWithDuplicates(Cluster, Protocol):
-    """What a schedule needs that has "duplicate"."""
+class FaultTargetWithDuplicates(FaultTarget, Protocol):
+    """A cluster for schedules with "duplicate"."""
 
     def duplicate_calls(self, probability: float) -> None:
-        """Let calls arrive a second time with this probability; 0 is the usual."""
+        """Let calls arrive a second time with this probability; 0 is normal."""
         ...
 
 
 class Nemesis:
-    """Injects faults. It keeps nothing between runs, and may run several schedules at a time if these share no host."""
+    """Injects faults. It may run several schedules at a time if they have no host in common."""
 
-    async def run(self, cluster: Cluster, schedule: Schedule) -> None:
-        """Inject each fault at its time from now, and return when the last has been undone.
+    async def run(self, cluster: FaultTarget, schedule: Schedule) -> None:
+        """Inject each fault at its time from now on, and return when the last one has been undone.
 
-        When cancelled, and when the cluster raises, what is in force is undone before this ends; a crash or a restart
-        that has begun is completed first. Run it outside of all hosts, where the loop's time is the true one.
+        All faults are also undone when this is cancelled or the cluster raises an error, after a crash or restart in
+        progress is complete. Run it outside of all hosts, where the loop has true time.
         """
         loop = asyncio.get_running_loop()
         start_s = loop.time()
@@ -108,23 +121,23 @@ class Nemesis:
 
 
 def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
-    """The beginnings and ends of faults in order: at the same time what ends goes before what begins."""
+    """The beginnings and ends of faults in order; at the same time ends come first."""
     begins = [(fault.at_s, True, fault) for fault in schedule]
     ends = [(fault.ends_s, False, fault) for fault in schedule]
     return sorted(begins + ends, key=lambda edge: edge[:2])
 
 
 class _Injection:
-    """The faults in force in one run, and the state they put the cluster in.
+    """The faults that are in force in one run, and the state of the cluster.
 
-    A host is down, or paused, as long as any fault has it so. Of two values for one thing the one that came last holds.
+    A host is down or paused as long as any fault requires it. Of two values the later one applies.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: FaultTarget) -> None:
         self._cluster = cluster
         self._active: list[Fault] = []
         self._down: set[str] = set()
-        self._waiting: set[str] = set()  # for a crash point; they may have reached it
+        self._waiting: set[str] = set()  # for a crash point, which they may have reached
         self._paused: set[str] = set()
 
     async def begin(self, fault: Fault) -> None:
@@ -137,7 +150,7 @@ class _Injection:
             for host in fault.hosts:
                 if host not in self._down:
                     self._waiting.add(host)
-                    cast("ClusterWithPoints", self._cluster).crash_at(host, fault.point)
+                    cast("FaultTargetWithPoints", self._cluster).crash_at(host, fault.point)
         await self._settle(fault)
 
     async def end(self, fault: Fault) -> None:
@@ -145,7 +158,7 @@ class _Injection:
         self._active.remove(fault)
         if fault.kind in ("partition", "one_way"):
             self._cluster.heal(*fault.groups)
-            # What two partitions have in common stays parted until both have ended.
+            # Hosts that two partitions separate stay separated until both have ended.
             for other in self._active:
                 if other.kind in ("partition", "one_way") and not set(fault.hosts).isdisjoint(other.hosts):
                     self._part(other)
@@ -153,7 +166,7 @@ class _Injection:
             await self._settle(fault)
 
     async def end_all(self) -> None:
-        """Undo what is still in force, the last first, and what an end that failed has left undone."""
+        """Undo all faults, the last first, and what is left of a failed attempt to end one."""
         for fault in reversed(self._active.copy()):
             await self.end(fault)
         for host in sorted(self._down | self._waiting):
@@ -163,11 +176,11 @@ class _Injection:
         self._cluster.partition(*fault.groups, fault.kind == "one_way")
 
     async def _settle(self, fault: Fault) -> None:
-        """Bring what this fault has begun or ceased to act on into the state that the faults in force ask for."""
+        """Update what this fault acts on to the state that the faults in force require."""
         if fault.kind == "lossy":
             self._cluster.lossy(self._value(fault.kind, None, usual=0.0))
         elif fault.kind == "duplicate":
-            cast("ClusterWithDuplicates", self._cluster).duplicate_calls(
+            cast("FaultTargetWithDuplicates", self._cluster).duplicate_calls(
                 self._value(fault.kind, None, usual=0.0)
             )
         for host in fault.hosts:
@@ -187,7 +200,7 @@ class _Injection:
             await self._cluster.crash(host)
         elif not crashes and host in self._waiting:
             self._waiting.remove(host)
-            if await cast("ClusterWithPoints", self._cluster).pass_points(host):
+            if await cast("FaultTargetWithPoints", self._cluster).pass_points(host):
                 self._down.discard(host)
                 self._paused.discard(host)
         if not crashes and host in self._down:
@@ -219,7 +232,7 @@ class _Injection:
 
 
 async def _finish(act: Coroutine[Any, Any, None]) -> None:
-    """Carry an act through, even if cancelled meanwhile, and only then be cancelled."""
+    """Complete an action even if this is cancelled meanwhile, and raise the cancellation afterwards."""
     task = asyncio.ensure_future(act)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():

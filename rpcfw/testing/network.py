@@ -1,7 +1,7 @@
-"""The simulated network: hosts by name, what happens to them, and the calls of the loop that make links.
+"""Network: the hosts of the simulated network, its faults, and the network methods of the loop.
 
-It lies below the event loop, so that whatever speaks asyncio (rpcfw's transports, asyncio's streams, other libraries)
-runs on it unchanged, with host names of the simulation. After FoundationDB's simulated network (Zhou et al., SIGMOD
+It lies below the event loop, so that all code for asyncio (rpcfw's transports, asyncio's streams, other libraries) runs
+on it unchanged, with the host names of the simulation. After FoundationDB's simulated network (Zhou et al., SIGMOD
 2021) and madsim. Nothing here opens a real socket or asks a real resolver.
 """
 
@@ -19,7 +19,7 @@ from rpcfw.testing.conditions import Conditions
 from rpcfw.testing.datagrams import SimDatagrams, UdpStack
 from rpcfw.testing.link import SimLink
 from rpcfw.testing.listener import SimServer
-from rpcfw.testing.medium import Medium, NetHost, Recorder, Silence
+from rpcfw.testing.medium import Medium, NetHost, NoTrace, Recorder
 from rpcfw.testing.ports import ANY_ADDRESS
 from rpcfw.testing.resolver import AddressInfo, Resolver, check_family, is_address, port_number
 from rpcfw.testing.stack import LOOPBACK_ADDRESS, TcpStack
@@ -28,23 +28,22 @@ from rpcfw.testing.tcp import TcpSocket
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 D = TypeVar("D", bound=asyncio.DatagramProtocol)
 Group = str | Iterable[str]
-"""The name of a host, or names of several."""
+"""The name of a host, or several names."""
 
 
 class Network:
-    """Hosts and the ways between them. It lives on the loop that is running when it is first used.
+    """Hosts and the connections between them. It belongs to the loop that is running when it is first used.
 
     Args:
-        rng: where all chance comes from: losses, delays, duplicates.
-        trace: is told of every message (its kind is send, receive or lost) and of every fault. Bare acknowledgements
-            are left out.
-        default: of every way that `set` has not changed.
+        rng: source of all randomness: losses, delays, duplicates.
+        trace: records every message (as send, receive or lost) and every fault, but no bare acknowledgements.
+        default: the conditions between hosts for which `set` was not called.
     """
 
     def __init__(
         self, rng: random.Random, *, trace: Recorder | None = None, default: Conditions | None = None
     ) -> None:
-        self._trace = trace or Silence()
+        self._trace = trace or NoTrace()
         self._medium = Medium(rng, self._trace, default or Conditions())
         self._resolver = Resolver(self._medium)
         self._tcp: dict[str, TcpStack] = {}
@@ -53,7 +52,7 @@ class Network:
     # --------------------------------------------------------------------------------------------- hosts
 
     def host(self, name: str) -> NetHost:
-        """The host of that name, made and given an address when it is first asked for."""
+        """The host of that name, which is created at the first call."""
         host = self._medium.hosts.get(name)
         if host is None:
             if not name or name == "localhost" or is_address(name):
@@ -69,14 +68,14 @@ class Network:
         return tuple(self._medium.hosts.values())
 
     def open_ends(self) -> int:
-        """Ends of links that some host still keeps, those included whose process has closed them."""
+        """Ends of links that hosts still keep, including those that their process has closed."""
         return sum(len(stack.sockets) for stack in self._tcp.values())
 
     # -------------------------------------------------------------------------------------- ways and faults
 
     @property
     def default(self) -> Conditions:
-        """What every way is like that `set` has not changed."""
+        """The conditions between hosts for which `set` was not called."""
         return self._medium.default
 
     @default.setter
@@ -84,13 +83,13 @@ class Network:
         self._medium.default = conditions
 
     def set(self, a: str, b: str, conditions: Conditions, both: bool = True) -> None:
-        """Say what the way from one host to another is like, and back unless told otherwise."""
+        """Set the conditions from one host to another, and by default also back."""
         self._medium.set_way(self.host(a).name, self.host(b).name, conditions)
         if both:
             self._medium.set_way(b, a, conditions)
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool = False) -> None:
-        """Let nothing through from one group to the other, and back unless it is one-way; also what is on its way."""
+        """Lose all messages from one group to the other, by default also back, including those in transit."""
         some, others = _names(group_a), _names(group_b)
         for a in some:
             for b in others:
@@ -114,9 +113,9 @@ class Network:
         self._trace.record("heal", "", f"{' '.join(some)} <-> {' '.join(others)}")
 
     def cut(self, host: str) -> list[object]:
-        """Take a host's power: its links, listeners and ports are gone, and no peer is told.
+        """Cut a host's power: its links, listeners and ports vanish, and no peer is told.
 
-        Returns what was told of them: to drop that may run code of the host.
+        Returns the objects that used them: to release these may run code of the host.
         """
         cut = self.host(host)
         cut.alive = False
@@ -125,12 +124,12 @@ class Network:
         return told
 
     def restore(self, host: str) -> None:
-        """Give a host its power back: what reaches its old links is answered by a reset."""
+        """Give a host its power back. Peers of its old links get a reset."""
         self.host(host).alive = True
         self._trace.record("restore", host)
 
     def lossy(self, probability: float) -> None:
-        """Lose so many more messages on every way between hosts, beyond what its conditions say; 0 is as before."""
+        """Lose additional messages between all hosts with this probability; 0 is normal."""
         if not 0 <= probability <= 1:
             raise ValueError(f"probability={probability!r} must be 0.0 to 1.0")
         self._medium.extra_loss = probability
@@ -139,7 +138,7 @@ class Network:
         )
 
     def slow(self, host: str, factor: float) -> None:
-        """Let every trip from and to a host take so many times longer; 1 is as before."""
+        """Make all trips from and to a host longer by this factor; 1 is normal."""
         if not factor > 0:
             raise ValueError(f"factor={factor!r} must be above 0; 1 is as before, 10 is ten times as slow")
         self.host(host).slowness = factor
@@ -150,7 +149,7 @@ class Network:
     def getaddrinfo(
         self, host: str | bytes | None, port: str | int | None, /, **options: Any
     ) -> list[AddressInfo]:
-        """As the standard one, for hosts of this network. Options: family, type, proto, flags.
+        """Like the standard function, for hosts of this network. Options: family, type, proto, flags.
 
         Raises:
             socket.gaierror: there is no such host.
@@ -158,7 +157,7 @@ class Network:
         return self._resolver.getaddrinfo(host, port, **options)
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """The name of an address, or the address where it has none or NI_NUMERICHOST asks for it."""
+        """The name of an address, or the address if it has none or with NI_NUMERICHOST."""
         return self._resolver.getnameinfo(sockaddr, flags)
 
     # ------------------------------------------------------------------------------- what the loop asks for
@@ -172,7 +171,7 @@ class Network:
         /,
         **options: Any,
     ) -> tuple[SimLink, P]:
-        """As the loop's: a link from `host_name`. Options of asyncio that have no meaning here are passed over.
+        """Like the loop's method, for a link from `host_name`. Options without a meaning here are ignored.
 
         Raises:
             OSError: refused, no answer, or no such host.
@@ -208,7 +207,7 @@ class Network:
         /,
         **options: Any,
     ) -> SimServer:
-        """As the loop's: a listener on `host_name`. The backlog has no end.
+        """Like the loop's method, for a listener on `host_name`. The backlog is unlimited.
 
         Raises:
             OSError: the port is in use, or the address is not one of that host.
@@ -233,7 +232,9 @@ class Network:
         /,
         **options: Any,
     ) -> tuple[SimDatagrams, D]:
-        """As the loop's: an endpoint on `host_name`. Raises OSError and NotImplementedError like the others."""
+        """Like the loop's method, for an endpoint on `host_name`. Raises OSError and NotImplementedError like the
+        others.
+        """
         _refuse(options, "create_datagram_endpoint")
         check_family(options)
         loop = self._medium.loop
@@ -256,7 +257,7 @@ class Network:
         return endpoint, protocol
 
     def _own_address(self, host_name: str, name: str | None) -> str:
-        """The address of a host that a name means to itself."""
+        """The address that a name has for the host itself."""
         own = self.host(host_name)
         if not own.alive:
             raise OSError(errno.ENETDOWN, f"the simulated host {host_name!r} is down")

@@ -1,7 +1,7 @@
-"""The search for an order of operations on one object that every result and the clients' clocks agree with.
+"""Searches for an order of operations on one object that agrees with all results and with the clients' clocks.
 
 Wing and Gong's algorithm ("Testing and verifying concurrent objects", 1993) with Lowe's memoisation ("Testing for
-linearizability", 2017). It knows an object only as a `Model`; histories, keys and verdicts are `linearizability.py`'s.
+linearizability", 2017). An object is described by a `Model`; histories, keys and results are in `linearizability`.
 """
 
 from __future__ import annotations
@@ -13,35 +13,37 @@ from typing import NamedTuple, Protocol
 from rpcfw.testing.history import Operation, freeze
 
 MAX_CONFIGURATIONS = 1_000_000
-"""Configurations remembered for one key before it is given up as undecided: some 300 MB."""
+"""The most configurations that are stored for one key, some 300 MB. Then it is undecided."""
 
 
 class Model(Protocol):
-    """What the operations do when they happen one after another. Deterministic; it keeps nothing between calls."""
+    """The sequential behaviour of an object. It must be deterministic and without state."""
 
     def initial(self) -> Hashable:
         """The state before any operation."""
         ...
 
     def step(self, state: Hashable, operation: Operation) -> Hashable | None:
-        """The state after the operation, or None where its result cannot be; a state itself is never None.
+        """The state after the operation, or None if its result is not possible. A state is never None.
 
-        The result counts only when the status is ok: of an unknown operation nobody saw it.
+        Ignore the result unless the status is ok.
         """
         ...
 
     def only_reads(self, operation: Operation) -> bool:
-        """Whether, with this result, it leaves every state as it is; False is always safe, True is faster.
+        """Whether the operation never changes the state, given its result. False is always correct, True is faster.
 
-        Asked once of every operation before any `step`, so that it is the place to refuse what is none of the model's.
+        Called once for every operation before any `step`, so raise ValueError here for operations that the model does
+        not have.
         """
         ...
 
 
 class _Configuration(NamedTuple):
-    """What is ordered so far: all known operations below `base`, those of `window` above it, the unknown `taken`.
+    """The operations that are ordered so far: all known ones below `base`, those in `window` above it, and the unknown
+    ones in `taken`.
 
-    When the last of them is an unknown one, `last` is true and `before` the state it found.
+    If the last of them is an unknown one, `last` is true and `before` is the state before it.
     """
 
     base: int
@@ -53,11 +55,11 @@ class _Configuration(NamedTuple):
 
 
 class Search:
-    """One depth-first search for an order, with its own stack, over configurations that are values.
+    """A depth-first search for an order, without recursion.
 
-    Three things hold Lowe's set of configurations down. What led nowhere leads nowhere with more of the unknown ones
-    used up. An operation that only reads is ordered as soon as it can be. An unknown operation is not ordered where
-    the next one leaves no trace of it, for the same order without it will do.
+    Three rules keep the set of visited configurations small. A configuration that has failed also fails with more
+    unknown operations used up. An operation that only reads is ordered as soon as possible. An unknown operation is not
+    ordered if the next one overwrites its effect.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class Search:
         self.max_configurations = max_configurations
         self.steps_left = max_steps
         self.longest: list[Operation] = []
-        """The most known operations that could be ordered, with the unknown ones among them; when asked for."""
+        """The longest order that was found, if it was asked for."""
         self.longest_state = model.initial()
         self._called = [operation.called for operation in self.known]
         self._returned = [return_time(operation) for operation in self.known]
@@ -86,7 +88,7 @@ class Search:
         self._twin = _twins(self.unknown)
 
     def run(self, keep_longest: bool = False) -> bool | None:
-        """Whether there is an order, None when it was not found out within the limits."""
+        """Whether there is an order; None if the search was given up."""
         start = _Configuration(0, 0, 0, self.model.initial(), False, None)
         seen: dict[_Configuration, list[int]] = {}
         remembered = 0
@@ -119,7 +121,7 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """The known operations that may come next, and the time before which an unknown one must be called to."""
+        """The known operations that may come next, and the time before which an unknown one must have been called."""
         found: list[int] = []
         first_return = math.inf
         index = base
@@ -143,7 +145,7 @@ class Search:
                 legal = [(index, after)]
                 break
             legal.append((index, after))
-        legal.sort(key=lambda move: self._returned[move[0]])  # who returned first mostly came first
+        legal.sort(key=lambda move: self._returned[move[0]])  # they usually happened in this order
         for index, after in legal:
             base, window = _take(at.base, at.window, index)
             yield self.known[index], _Configuration(base, window, at.taken, after, False, None)
@@ -165,7 +167,7 @@ class Search:
         return self.model.step(state, operation)
 
     def _needless(self, at: _Configuration, operation: Operation, after: Hashable) -> bool:
-        """Whether the unknown operation just ordered left no trace, with this one directly after it."""
+        """Whether this operation overwrites the effect of the unknown one before it."""
         return at.last and self._step(at.before, operation) == after
 
 
@@ -183,7 +185,7 @@ def return_time(operation: Operation) -> float:
 
 
 def _twins(operations: list[Operation]) -> list[int]:
-    """For each operation the one before that does the same, or -1: of the same, the earliest can always stand in."""
+    """For each operation the previous identical one, or -1. Of identical ones the earliest is always tried first."""
     last: dict[Hashable, int] = {}
     twins: list[int] = []
     for index, operation in enumerate(operations):

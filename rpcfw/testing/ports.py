@@ -1,7 +1,4 @@
-"""The ports of one simulated host: who has which, and the next free one.
-
-One table for TCP and one for UDP. Knows nothing of what listens there.
-"""
+"""Ports: the ports of one simulated host, with their owners. There is one table for TCP and one for UDP."""
 
 from __future__ import annotations
 
@@ -16,14 +13,14 @@ _FIRST_FREE, _LAST_FREE = 32_768, 60_999  # Linux's
 
 
 class Ports(Generic[T]):
-    """Addresses and ports, each with its owner; several owners where all of them share."""
+    """Addresses and ports with their owners; several owners if all of them share the port."""
 
     def __init__(self) -> None:
         self._owners: dict[int, list[tuple[str, T, bool]]] = {}
         self._next = _FIRST_FREE
 
     def bind(self, address: str, port: int, owner: T, *, share: bool = False) -> int:
-        """Take a port, any free one for 0; returns it. Raises OSError EADDRINUSE."""
+        """Take a port, or any free one for 0, and return it. Raises OSError EADDRINUSE."""
         if port == 0:
             port = self.free_port()
         for other, _, shared in self._owners.get(port, ()):
@@ -33,7 +30,7 @@ class Ports(Generic[T]):
         return port
 
     def free_port(self, fits: Callable[[int], bool] = lambda port: True) -> int:
-        """The next port that nobody has and that fits. Raises OSError when there is none left."""
+        """The next free port. Raises OSError if there is none."""
         for _ in range(_FIRST_FREE, _LAST_FREE + 1):
             port = self._next
             self._next = _FIRST_FREE if port == _LAST_FREE else port + 1
@@ -42,7 +39,7 @@ class Ports(Generic[T]):
         raise OSError(errno.EADDRNOTAVAIL, "every port of the simulated host is in use: close some links")
 
     def release(self, port: int, owner: T) -> None:
-        """Give a port back; nothing happens when the owner has it no more."""
+        """Give a port back. May be called again."""
         left = [entry for entry in self._owners.get(port, ()) if entry[1] != owner]
         if left:
             self._owners[port] = left
@@ -50,13 +47,13 @@ class Ports(Generic[T]):
             self._owners.pop(port, None)
 
     def find(self, address: str, port: int) -> list[T]:
-        """Who is at that address and port: those bound to the very address first, or else to any."""
+        """The owners of an address and port: those bound to this address, or else to any address."""
         entries = self._owners.get(port, ())
         exact = [owner for bound, owner, _ in entries if bound == address]
         return exact or [owner for bound, owner, _ in entries if bound == ANY_ADDRESS]
 
     def clear(self) -> list[T]:
-        """Take all ports from their owners, and return these; the next free one goes on from where it was."""
+        """Free all ports, and return their owners. The next free port stays the same."""
         owners = [owner for entries in self._owners.values() for _, owner, _ in entries]
         self._owners.clear()
         return owners

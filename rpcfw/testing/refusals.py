@@ -1,7 +1,6 @@
-"""What a simulated loop refuses: every call that would touch the real world, with what to do instead.
+"""The methods that a simulated loop refuses because they would do real I/O, and what to use instead.
 
-A table and the function that applies it; no loop lives here. A call that silently did nothing would let a test pass
-that proves nothing, so each of them raises.
+They raise an error, since a test would prove nothing if they silently did nothing.
 """
 
 from __future__ import annotations
@@ -44,35 +43,40 @@ REFUSED: dict[str, str] = {
     "add_signal_handler": _SIGNALS,
     "remove_signal_handler": _SIGNALS,
 }
-"""Method of a loop: what to do instead."""
+"""From methods of a loop to what to use instead."""
 
 
-class Unsimulated(CopiedError, NotImplementedError):
-    """A call would have left the simulation. The message says which, and what to do instead."""
+class RealIOError(CopiedError, NotImplementedError):
+    """A call would have done real I/O, or blocked. The message names it, and what to use instead."""
 
     def __init__(self, call: str, instead: str) -> None:
-        super().__init__(f"{call} has no place in a simulation: {instead}")
+        super().__init__(f"{call} cannot be simulated: {instead}")
+
+
+Unsimulated = RealIOError  # the older name
 
 
 def refusing(loop_type: type[T]) -> type[T]:
-    """Have every method of `REFUSED` raise `Unsimulated`, coroutine functions when they are called; a decorator."""
+    """A class decorator that makes every method in `REFUSED` raise `RealIOError`, coroutine functions when they are
+    called.
+    """
     for name, instead in REFUSED.items():
         setattr(loop_type, name, _refusal(name, instead))
     return loop_type
 
 
 def refuse_options(call: str, options: dict[str, Any]) -> None:
-    """Raise `Unsimulated` when a network call was given a real socket, or TLS."""
+    """Raise `RealIOError` if a network call was given a real socket or TLS."""
     if options.get("sock") is not None:
-        raise Unsimulated(f"{call}(sock=...)", "leave the socket out and give host and port")
+        raise RealIOError(f"{call}(sock=...)", "leave the socket out and give host and port")
     if options.get("ssl"):
-        raise Unsimulated(f"{call}(ssl=...)", _TLS)
+        raise RealIOError(f"{call}(ssl=...)", _TLS)
 
 
 def _refusal(name: str, instead: str) -> Callable[..., NoReturn]:
     def refuse(self: object, *args: object, **options: object) -> NoReturn:
-        raise Unsimulated(name, instead)
+        raise RealIOError(name, instead)
 
     refuse.__name__ = name
-    refuse.__doc__ = f"Raise Unsimulated: {instead}."
+    refuse.__doc__ = f"Raise RealIOError: {instead}."
     return refuse

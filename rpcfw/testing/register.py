@@ -1,6 +1,6 @@
-"""The register: one value that is read, written, compared and set, and deleted; a key of a key-value store.
+"""Register: the model of one key of a key-value store, with read, write, compare-and-set and delete.
 
-Only what the operations do one after another lives here; that they overlap is for `ordering.py`.
+It describes operations that run one after another; `ordering` handles overlapping ones.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _ARGUMENTS = {"read": 0, "write": 1, "cas": 2, "delete": 0}
 
 
 class Held(NamedTuple):
-    """What a register holds; None is nothing, which is also how an absent key reads."""
+    """The value of a register; None if there is none."""
 
     value: Hashable
 
@@ -25,23 +25,23 @@ class Held(NamedTuple):
 class Register:
     """The model of one key. Values are compared as Python compares them.
 
-    read []: its result is the value, None when there is none. write [value]: its result is not looked at.
-    cas [old, new]: its result is True when the value was old and is now new, False when it was another.
-    delete []: a result of True or False says whether there was a value; other results are not looked at.
+    read []: its result is the value, or None. write [value]: its result is ignored. cas [old, new]: its result is True
+    if the value was old and is now new, or False if it was another one. delete []: a result of True or False says
+    whether there was a value; other results are ignored.
 
     Args:
-        value: what a register holds at first.
+        value: the initial value.
     """
 
     def __init__(self, value: Any = None) -> None:
         self._initial = Held(freeze(value))
 
     def initial(self) -> Hashable:
-        """What it holds at first."""
+        """The initial value."""
         return self._initial
 
     def step(self, state: Hashable, operation: Operation) -> Hashable | None:
-        """What it holds after the operation, None where the result cannot be.
+        """The value after the operation; None if the result is not possible.
 
         Raises:
             ValueError: the result of an ok cas is neither True nor False.
@@ -65,7 +65,7 @@ class Register:
         return Held(None)
 
     def only_reads(self, operation: Operation) -> bool:
-        """Reads, and whatever is known to have changed nothing.
+        """True for reads, and for operations whose result says that they changed nothing.
 
         Raises:
             ValueError: not an operation of a register, or not with these arguments.

@@ -1,14 +1,14 @@
-"""What every registry must do, as checks that anybody can run over a registry of their own.
+"""Checks for registries: what every registry must do, also one of your own.
 
-A check is an async function that is given a *place*: one store, and a way to reach it. It raises AssertionError that
-says what is wrong. Run them with whatever runs your tests; with pytest that is::
+A check is an async function that takes a *place*: a store, and a way to reach it. It raises an AssertionError that says
+what is wrong. With pytest::
 
     @pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
     async def test_contract(check, place):
         await check(place)
 
-Waiting is bounded by the place's `patience_s`, in the time of the running loop, so that a store in memory can be
-checked in virtual time. Nothing here knows any kind of registry.
+Waits end after the place's `patience_s`, in the time of the running loop, so that a store in memory can be checked in
+virtual time.
 """
 
 from __future__ import annotations
@@ -80,11 +80,11 @@ async def a_watch_shows_what_is_offered(place: Offers) -> None:
     await place.offer(ORDERS, [one, two])
     async with watching(place) as (registry, watch):
         await watch.until_endpoints(one, two)
-        ensure(not registry.problem, f"problem is {registry.problem!r} although all is well")
+        ensure(not registry.problem, f"problem is {registry.problem!r} although the store is healthy")
 
 
 async def a_watch_shows_each_change(place: Offers) -> None:
-    """One more, one less, another weight, in full snapshots."""
+    """After a new server, one that leaves, and another weight, each in a full snapshot."""
     one, two = _plain(7001, 100), _plain(7002, 7)
     await place.offer(ORDERS, [one])
     async with watching(place) as (_, watch):
@@ -98,7 +98,7 @@ async def a_watch_shows_each_change(place: Offers) -> None:
 
 
 async def what_is_offered_is_of_its_service(place: Offers) -> None:
-    """Two services do not mix."""
+    """Servers of one service are not listed for another."""
     one, two = _plain(7001, 100), _plain(7002, 100)
     await place.offer(ORDERS, [one])
     await place.offer(STOCK, [two])
@@ -114,7 +114,7 @@ async def a_reader_refuses_registrations(place: Offers) -> None:
 
 
 async def closing_a_reader_ends_its_watches(place: Offers) -> None:
-    """Those that have begun and those to come."""
+    """Watches that have begun, and later ones."""
     await place.offer(ORDERS, [_plain(7001, 100)])
     await _closing_ends_watches(place, 1)
 
@@ -127,14 +127,14 @@ def _plain(port: int, weight: int) -> Endpoint:
 
 
 async def a_watch_before_any_registration_shows_nobody(place: Place) -> None:
-    """The store answers, and knows of none: an empty snapshot, not silence."""
+    """There is an empty snapshot, not silence."""
     async with watching(place) as (registry, watch):
         await watch.until()
-        ensure(not registry.problem, f"problem is {registry.problem!r} although all is well")
+        ensure(not registry.problem, f"problem is {registry.problem!r} although the store is healthy")
 
 
 async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
-    """All of it: labels, weight, version, instance, start."""
+    """Labels, weight, version, instance and start."""
     entry = registration(weight=30)
     async with watching(place) as (registry, watch):
         await watch.until()
@@ -144,7 +144,7 @@ async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
 
 
 async def another_process_sees_a_registration(place: Place) -> None:
-    """And one that comes later sees it at once."""
+    """A later watch gets it at once."""
     entry = registration()
     async with opened(place) as server, watching(place) as (_, early):
         await early.until()
@@ -156,7 +156,7 @@ async def another_process_sees_a_registration(place: Place) -> None:
 
 
 async def two_servers_of_a_service_are_both_shown(place: Place) -> None:
-    """Each snapshot is full, and one server's leaving does not touch the other."""
+    """Each snapshot is full, and when one server leaves the other stays."""
     one, two = registration(7001), registration(7002, zone="b")
     async with opened(place) as first, opened(place) as second, watching(place) as (_, watch):
         await watch.until()
@@ -168,7 +168,7 @@ async def two_servers_of_a_service_are_both_shown(place: Place) -> None:
 
 
 async def two_services_do_not_mix(place: Place) -> None:
-    """Not even at one endpoint."""
+    """Even if both are at one endpoint."""
     order, stock = registration(7001), registration(7001, service=STOCK)
     async with (
         opened(place) as server,
@@ -184,7 +184,7 @@ async def two_services_do_not_mix(place: Place) -> None:
 
 
 async def another_weight_or_label_is_a_change(place: Place) -> None:
-    """A server that registers its endpoint anew replaces what it had said; leaving the older block changes nothing."""
+    """A later registration of an endpoint replaces the earlier one, whose end then changes nothing."""
     async with opened(place) as server, watching(place) as (_, watch):
         before, after = contextlib.AsyncExitStack(), contextlib.AsyncExitStack()
         async with after, before:
@@ -195,14 +195,16 @@ async def another_weight_or_label_is_a_change(place: Place) -> None:
             await after.enter_async_context(server.register(registration(weight=10, zone="b")))
             await watch.until(registration(weight=10, zone="b"))
             await before.aclose()
-            async with server.register(registration(7002)):  # whatever leaving did is done before this
+            async with server.register(
+                registration(7002)
+            ):  # so that the effects of leaving would show before this
                 last = registration(weight=10, zone="b")
                 await watch.until(last, registration(7002), always=last)
         await watch.until()
 
 
 async def leaving_takes_back_only_ones_own(place: Place) -> None:
-    """Not what the next process has registered for the same endpoint in the meantime."""
+    """It does not remove what the next process has registered for the same endpoint meanwhile."""
     old, new = registration(weight=100), registration(weight=10)
     async with opened(place) as first, opened(place) as second, watching(place) as (_, watch):
         leaving = contextlib.AsyncExitStack()
@@ -211,13 +213,15 @@ async def leaving_takes_back_only_ones_own(place: Place) -> None:
         async with second.register(new):
             await watch.until(new)
             await leaving.aclose()
-            async with first.register(registration(7002)):  # whatever leaving did is done before this
+            async with first.register(
+                registration(7002)
+            ):  # so that the effects of leaving would show before this
                 await watch.until(new, registration(7002), always=new)
         await watch.until()
 
 
 async def a_slow_watcher_sees_the_last_state(place: Place) -> None:
-    """Whatever happened while it was busy: at most a few snapshots, and the last one is true."""
+    """Changes made while it was busy come in a few snapshots, and the last one is correct."""
     last = registration(7002)
     async with opened(place) as server, watching(place) as (_, slow), watching(place) as (_, quick):
         await slow.until()
@@ -231,7 +235,7 @@ async def a_slow_watcher_sees_the_last_state(place: Place) -> None:
 
 
 async def two_watchers_see_the_same(place: Place) -> None:
-    """Of one registry object; the end of one is not the end of the other."""
+    """Two watches of one registry are independent."""
     entry = registration()
     async with watching(place) as (registry, one):
         other = Watch(place, registry)
@@ -244,7 +248,7 @@ async def two_watchers_see_the_same(place: Place) -> None:
 
 
 async def services_lists_what_is_offered(place: Place) -> None:
-    """Each once, and none any more."""
+    """Each service once, and none after its servers have left."""
     async with opened(place) as server, opened(place) as reader:
         await soon_services(place, reader)
         async with server.register(registration(7001)), server.register(registration(7002)):
@@ -255,7 +259,7 @@ async def services_lists_what_is_offered(place: Place) -> None:
 
 
 async def a_block_that_raises_takes_back_as_well(place: Place) -> None:
-    """And its error arrives as itself."""
+    """The error is raised unchanged."""
     entry = registration()
     async with watching(place) as (registry, watch):
         try:
@@ -268,7 +272,7 @@ async def a_block_that_raises_takes_back_as_well(place: Place) -> None:
 
 
 async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
-    """Wherever registering waits at that moment."""
+    """At any point of the registration."""
     marker = registration(7999)
     async with opened(place) as server, watching(place) as (_, watch):
 
@@ -289,13 +293,13 @@ async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
 
 
 async def closing_ends_watches_and_leaves_no_task(place: Place) -> None:
-    """Those that wait, those that have begun, and those to come."""
+    """Watches that wait, that have begun, and later ones."""
     async with opened(place) as server, server.register(registration()):
         await _closing_ends_watches(place, 1)
 
 
 async def closing_takes_back_what_is_registered(place: Place) -> None:
-    """And leaving the block afterwards raises nothing."""
+    """Leaving the block afterwards raises no error."""
     async with watching(place) as (_, watch):
         server = place.open()
         async with server.register(registration()):
@@ -335,7 +339,7 @@ WATCHING: tuple[Check[Offers], ...] = (
     a_reader_refuses_registrations,
     closing_a_reader_ends_its_watches,
 )
-"""For registries that only read."""
+"""Checks for registries that only read."""
 
 REGISTERING: tuple[Check[Place], ...] = (
     a_watch_before_any_registration_shows_nobody,
@@ -353,7 +357,7 @@ REGISTERING: tuple[Check[Place], ...] = (
     closing_ends_watches_and_leaves_no_task,
     closing_takes_back_what_is_registered,
 )
-"""For registries that servers register at."""
+"""Checks for registries where servers register."""
 
 ALL: tuple[Check[Store], ...] = (*REGISTERING, *LEASES, *OUTAGES)
-"""For those with all of it."""
+"""All checks."""

@@ -1,6 +1,6 @@
-"""What the checks of registries are made of: reading a watch, waiting within a place's patience, expecting a refusal.
+"""The building blocks of the checks for registries: reading a watch, waiting, expecting errors.
 
-Every wait ends: with what was waited for, or with an AssertionError that says what came instead.
+Every wait ends, either with success or with an AssertionError that says what came instead.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _TURNS = 20
 
 
 def ensure(truth: bool, otherwise: str) -> None:
-    """Raise AssertionError, also where ``python -O`` leaves ``assert`` out."""
+    """Raise AssertionError, also under ``python -O``."""
     if not truth:
         raise AssertionError(otherwise)
 
 
 class Watch:
-    """Reads one watch of a registry and checks what is true of each snapshot, whatever else happens."""
+    """Reads one watch of a registry, and checks what must be true of every snapshot."""
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
         self._place = place
@@ -50,18 +50,20 @@ class Watch:
     async def until(
         self, *expected: Registration, always: Registration | None = None, never: Registration | None = None
     ) -> None:
-        """Read until a snapshot holds exactly these; those before it must hold `always`, and not `never`."""
+        """Read until a snapshot has exactly these registrations. Earlier ones must contain `always`, and not
+        `never`.
+        """
         wanted = said(frozenset(expected)) or "nobody"
 
         def seen(snapshot: Snapshot) -> bool:
             kept = (always is None or always in snapshot) and never not in snapshot
-            ensure(kept, f"{wanted} was to come, and {said(snapshot) or 'nobody'} came in between")
+            ensure(kept, f"{wanted} was expected, but {said(snapshot) or 'nobody'} came in between")
             return snapshot == frozenset(expected)
 
         await self.until_true(seen, wanted)
 
     async def until_endpoints(self, *expected: Endpoint) -> None:
-        """Read until a snapshot holds exactly these endpoints, with these weights."""
+        """Read until a snapshot has exactly these endpoints, with these weights."""
         wanted = sorted((endpoint.address, endpoint.weight) for endpoint in expected)
         await self.until_true(
             lambda snapshot: (
@@ -71,7 +73,7 @@ class Watch:
         )
 
     async def until_true(self, condition: Callable[[Snapshot], bool], wanted: str) -> None:
-        """Read until a snapshot fulfils the condition, the last one read included."""
+        """Read until a snapshot meets the condition. The last one that was read counts as well."""
         try:
             async with asyncio.timeout(self._place.patience_s):
                 while self._last is None or not condition(self._last):
@@ -88,13 +90,13 @@ class Watch:
 
 
 def said(snapshot: Snapshot) -> str:
-    """A snapshot in words."""
+    """A snapshot as text."""
     return ", ".join(sorted(f"{entry.service} at {entry.endpoint}" for entry in snapshot))
 
 
 @contextlib.asynccontextmanager
 async def opened(place: Place) -> AsyncIterator[Registry]:
-    """A registry of the place, closed at the end."""
+    """A new registry of the place, which is closed at the end."""
     registry = place.open()
     try:
         yield registry
@@ -104,7 +106,7 @@ async def opened(place: Place) -> AsyncIterator[Registry]:
 
 @contextlib.asynccontextmanager
 async def watching(place: Place, service: str = ORDERS) -> AsyncIterator[tuple[Registry, Watch]]:
-    """A registry of its own with a watch, both closed at the end."""
+    """A watch of a new registry; both are closed at the end."""
     async with opened(place) as registry:
         watch = Watch(place, registry, service)
         try:
@@ -120,13 +122,13 @@ async def settle() -> None:
 
 
 def tasks_here() -> set[asyncio.Task[Any]]:
-    """The tasks of this host; in a simulation a store has hosts of its own, whose tasks come and go."""
+    """The tasks of this host. In a simulation the store has other hosts, with tasks that come and go."""
     host = current_host()
     return {task for task in asyncio.all_tasks() if getattr(task, "host", None) is host}
 
 
 async def soon(place: Place, condition: Callable[[], bool], wanted: str) -> None:
-    """Wait until something is true that nobody is told of."""
+    """Wait until a condition is true, by polling."""
     now = asyncio.get_running_loop().time
     ends_at = now() + place.patience_s
     while not condition():
@@ -144,7 +146,7 @@ async def soon_services(place: Place, registry: Registry, *expected: str) -> Non
 
 
 async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
-    """Expect an RpcError with one of these codes, in bounded time."""
+    """Expect an RpcError with one of these codes, within the place's patience."""
     refusal: RpcError | None = None
     try:
         async with asyncio.timeout(place.patience_s):

@@ -1,4 +1,4 @@
-"""The part of the registries' contract that is about failure: servers that die, and a store that is away."""
+"""Checks for registries under failures: servers that die, and a store that is not available."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rpcfw.testing.registry_places import STOCK, Check, Leases, Outages, registr
 
 
 async def a_dead_servers_registration_goes(place: Leases) -> None:
-    """By itself, while that of one that lives stays."""
+    """It expires by itself, while those of other servers stay."""
     alive, dead = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying = place.open()
@@ -39,7 +39,7 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
 
 
 async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
-    """Without waiting for the lease to end, and the end of that lease does not touch it."""
+    """It need not wait for the old lease, whose end then changes nothing."""
     old, new, other = registration(weight=100), registration(weight=10), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()
@@ -50,7 +50,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
         await place.crash(dying)
         async with server.register(new):
             await watch.until(new, other)
-            await place.crash(witness)  # its lease is the younger one
+            await place.crash(witness)  # its lease is the later one
             await watch.until(new)
             await ended.aclose()
         await dying.close()
@@ -61,7 +61,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
 
 
 async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
-    """What was known stays known, `problem` says what is wrong, and all is well again afterwards."""
+    """Known servers stay, `problem` says what is wrong, and it is empty again afterwards."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch), server.register(one):
         await watch.until(one)
@@ -84,7 +84,7 @@ async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
 
 
 async def a_watch_goes_on_after_an_outage(place: Outages) -> None:
-    """The very watch that was there before."""
+    """The same watch continues."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch):
         async with server.register(one):
@@ -100,7 +100,7 @@ async def a_watch_goes_on_after_an_outage(place: Outages) -> None:
 
 
 async def registrations_are_made_again_after_an_outage(place: Outages) -> None:
-    """By themselves, although the store may have forgotten them; one who was not there before sees it."""
+    """By themselves, although the store may have lost them. A new watch sees them."""
     one, two = registration(7001), registration(7002, service=STOCK)
     async with opened(place) as server, server.register(one), server.register(two):
         await place.stop_backend()
@@ -114,7 +114,7 @@ async def registrations_are_made_again_after_an_outage(place: Outages) -> None:
 
 
 async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> None:
-    """Leaving raises nothing, takes bounded time, and is meant."""
+    """Leaving raises no error, ends in time, and is not undone when the store is back."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, server.register(one):
         leaving = contextlib.AsyncExitStack()
@@ -128,7 +128,7 @@ async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> No
 
 
 async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
-    """In bounded time; and it is not done later, when nobody wants it any more."""
+    """It fails in time, and is not done later."""
     unwanted, one, two = registration(7001), registration(7002), registration(7003)
     async with opened(place) as server:
         await place.stop_backend()
@@ -138,9 +138,7 @@ async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
             await place.start_backend()
         async with watching(place) as (other, watch), other.register(one):
             again = Watch(place, server)
-            await again.until(
-                one, never=unwanted
-            )  # it reaches the store again, and could do what it has put off
+            await again.until(one, never=unwanted)  # it reaches the store again, and could now register
             await settle()
             async with other.register(two):
                 await watch.until(one, two, never=unwanted)
@@ -148,7 +146,7 @@ async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
 
 
 async def listing_services_during_an_outage_is_unavailable(place: Outages) -> None:
-    """In bounded time."""
+    """It ends in time."""
     async with opened(place) as reader:
         await place.stop_backend()
         try:
@@ -158,7 +156,7 @@ async def listing_services_during_an_outage_is_unavailable(place: Outages) -> No
 
 
 async def a_watch_that_begins_during_an_outage_waits_for_its_end(place: Outages) -> None:
-    """It raises nothing, and shows no state that nobody knows."""
+    """It raises no error, and returns no snapshot without the store."""
     entry = registration()
     async with opened(place) as server:
         await place.stop_backend()
@@ -178,7 +176,7 @@ async def a_watch_that_begins_during_an_outage_waits_for_its_end(place: Outages)
 
 
 async def closing_during_an_outage_takes_bounded_time(place: Outages) -> None:
-    """And leaves no task."""
+    """It leaves no task."""
     before = tasks_here()
     registry = place.open()
     watch = Watch(place, registry)
@@ -198,7 +196,7 @@ LEASES: tuple[Check[Leases], ...] = (
     a_dead_servers_registration_goes,
     the_next_run_of_a_dead_server_replaces_it,
 )
-"""For those that notice that a server is dead."""
+"""Checks for registries that notice dead servers."""
 
 OUTAGES: tuple[Check[Outages], ...] = (
     an_outage_changes_nothing_for_a_watcher,
@@ -210,4 +208,4 @@ OUTAGES: tuple[Check[Outages], ...] = (
     a_watch_that_begins_during_an_outage_waits_for_its_end,
     closing_during_an_outage_takes_bounded_time,
 )
-"""For those whose store can be away."""
+"""Checks for registries whose store may be unavailable."""

@@ -1,6 +1,6 @@
-"""The names of the simulated network: what a resolver says of a host, and of an address.
+"""Resolver: looks up names and addresses of the simulated network.
 
-It reads the hosts of a `Medium` and asks no real resolver. IPv4 only.
+It uses the hosts of a `Medium`, and no real resolver. IPv4 only.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ class Resolver:
         self._medium = medium
 
     def resolve(self, host: str | bytes | None, *, passive: bool = False) -> str:
-        """The address that a name stands for. Raises socket.gaierror.
+        """The address of a name. Raises socket.gaierror.
 
         Args:
-            passive: no name means every address of the host that asks, as for a listener, not its loopback.
+            passive: for a listener: without a name it is every address of the host, and not its loopback.
         """
         name = host.decode("idna") if isinstance(host, bytes) else host
         if not name:
             return ANY_ADDRESS if passive else LOOPBACK_ADDRESS
-        name.encode("idna")  # raises UnicodeError for what no resolver would take
+        name.encode("idna")  # raises UnicodeError for names that are not valid
         if name == "localhost":
             return LOOPBACK_ADDRESS
         if name in self._medium.hosts:
@@ -47,7 +47,7 @@ class Resolver:
     def getaddrinfo(
         self, host: str | bytes | None, port: str | int | None, /, **options: Any
     ) -> list[AddressInfo]:
-        """As the standard one. Options: family, type, proto, flags. Raises socket.gaierror."""
+        """Like the standard function. Options: family, type, proto, flags. Raises socket.gaierror."""
         check_family(options)
         address = self.resolve(host, passive=bool(options.get("flags", 0) & socket.AI_PASSIVE))
         name = address, port_number(port)
@@ -63,7 +63,7 @@ class Resolver:
         ]
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """The name of an address, or the address where it has none or NI_NUMERICHOST asks for it."""
+        """The name of an address, or the address if it has none or with NI_NUMERICHOST."""
         address, port = str(sockaddr[0]), str(sockaddr[1])
         if flags & socket.NI_NUMERICHOST:
             return address, port
@@ -72,7 +72,7 @@ class Resolver:
 
 
 def check_family(options: dict[str, Any]) -> None:
-    """Raise socket.gaierror where the options of a call ask for another family of addresses than IPv4."""
+    """Raise socket.gaierror if a call asks for another address family than IPv4."""
     if options.get("family", 0) not in (socket.AF_UNSPEC, socket.AF_INET):
         raise _only_ipv4()
 
@@ -86,7 +86,7 @@ def port_number(port: str | int | None) -> int:
 
 
 def is_address(name: str) -> bool:
-    """Whether it is an address, of whatever family, and no name."""
+    """Whether this is an address of any family, and not a name."""
     try:
         ipaddress.ip_address(name)
     except ValueError:

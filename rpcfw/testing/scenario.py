@@ -1,7 +1,6 @@
-"""A scenario and one seed: where it is found by name, how it is played, and what came of it, in words and numbers.
+"""Finds a scenario by name, runs it with one seed, and describes the outcome.
 
-A scenario is an async function that takes a `Simulation`. Playing many of them, in other processes, is the business of
-`seeds`; of pytest nothing is known here.
+A scenario is an async function that takes a `Simulation`. `seeds` runs many of them, in other processes.
 """
 
 from __future__ import annotations
@@ -25,25 +24,25 @@ from rpcfw.testing.virtual import steady_garbage
 Scenario: TypeAlias = Callable[[Simulation], Coroutine[Any, Any, Any]]
 
 _MOST_TOLD = 20_000
-"""Characters of an error's text that an outcome keeps."""
+"""Most characters of an error's text in an outcome."""
 _NOT_THEIRS = (str(Path(__file__).parents[1]), sysconfig.get_path("stdlib"), "site-packages", "<")
-"""Files with these in their names are not where a user looks for an error first."""
+"""Frames in such files are not shown as the place of an error."""
 
 
 class ScenarioError(ValueError):
-    """A target names no scenario. The message says why, and how to mend it."""
+    """A target does not name a scenario. The message says why, and how to fix it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
-    """What came of one seed.
+class SeedOutcome:
+    """The outcome of one seed.
 
     Attributes:
-        seed: which.
-        error: None, or what went wrong: a line with the error and its place, then the traceback.
-        digest: of the trace; two runs with the same one were the same.
-        events: how many the trace counted.
-        virtual_s: true seconds of simulated time.
+        seed: the seed.
+        error: None for success; or a line with the error and its place, then the traceback.
+        digest: of the trace, which is equal for equal runs.
+        events: number of events in the trace.
+        virtual_s: duration in simulated seconds.
     """
 
     seed: int
@@ -54,25 +53,27 @@ class Outcome:
 
     @property
     def first_line(self) -> str:
-        """The error in one line; empty when there was none."""
+        """The error in one line; empty without an error."""
         return (self.error or "").partition("\n")[0]
 
 
 class Played(NamedTuple):
-    """A run that has ended: its simulation, to look at the trace, and what it raised."""
+    """A run that has ended: its simulation, with the trace, and its error."""
 
     simulation: Simulation
     error: BaseException | None
 
-    def outcome(self) -> Outcome:
-        """The run in words and numbers, which need no simulation any more."""
+    def outcome(self) -> SeedOutcome:
+        """The outcome of the run, without references to the simulation."""
         trace = self.simulation.trace
         error = None if self.error is None else in_words(self.error)
-        return Outcome(self.simulation.seed, error, trace.digest(), trace.recorded, self.simulation.elapsed_s)
+        return SeedOutcome(
+            self.simulation.seed, error, trace.digest(), trace.recorded, self.simulation.elapsed_s
+        )
 
 
 def find(target: str) -> Scenario:
-    """The scenario that ``module:function`` or ``file.py:function`` names; the current folder is on `sys.path` then.
+    """The scenario named by ``module:function`` or ``file.py:function``. Adds the current folder to `sys.path`.
 
     Raises:
         ScenarioError: there is none, or its module cannot be imported.
@@ -98,7 +99,7 @@ def find(target: str) -> Scenario:
 
 
 def play(scenario: Scenario, seed: int) -> Played:
-    """Play a scenario to its end with one seed. What it raises is in the result; KeyboardInterrupt passes."""
+    """Run a scenario with one seed. The result has its error; only KeyboardInterrupt is raised."""
     with steady_garbage():
         simulation = Simulation(seed)
         try:
@@ -112,9 +113,9 @@ def play(scenario: Scenario, seed: int) -> Played:
 
 @contextlib.contextmanager
 def many_runs() -> Iterator[Callable[[], object]]:
-    """For many runs one after the other. Call what it gives between them: it frees what the last one has left.
+    """A context manager for many runs in a row. Call the function that it returns between them, to collect garbage.
 
-    What is there at the beginning is not looked at each time, so that this costs little in a process full of modules.
+    Objects from before the first run are excluded, so that this is quick in a process with many modules.
     """
     gc.freeze()
     try:
@@ -124,10 +125,10 @@ def many_runs() -> Iterator[Callable[[], object]]:
 
 
 def in_words(error: BaseException) -> str:
-    """A line with the error and its place, further lines of its message, then the traceback; not without end."""
+    """A line with the error and its place, the rest of its message, then the traceback, up to a limit."""
     cause = error
     while isinstance(cause, BaseExceptionGroup) and len(cause.exceptions) == 1:
-        cause = cause.exceptions[0]  # a TaskGroup's: its message counts, and says nothing
+        cause = cause.exceptions[0]  # that of a TaskGroup, whose message only has a number
     frames = traceback.extract_tb(cause.__traceback__)
     theirs = [frame for frame in frames if not any(part in frame.filename for part in _NOT_THEIRS)]
     first, *rest = str(cause).splitlines() or [""]
@@ -142,7 +143,7 @@ def in_words(error: BaseException) -> str:
 
 
 def _fits(value: Any, module: ModuleType) -> bool:
-    """Whether it looks like a scenario of that very module."""
+    """Whether this looks like a scenario, and is defined in that module."""
     if not inspect.iscoroutinefunction(value) or value.__module__ != module.__name__:
         return False
     return len(inspect.signature(value).parameters) == 1

@@ -1,7 +1,7 @@
-"""Which faults befall a cluster and when: written by hand, read from a report, or drawn from a seed.
+"""Schedules of faults: written by hand, read from a report, or random.
 
-Values only: `nemesis` injects them and `shrinking` makes them fewer. The text of a schedule is what a failing test
-prints and what a test of that failure is written from, so it reads back exactly.
+Only values: `nemesis` injects the faults, and `shrinking` reduces them. A failing test prints its schedule as text,
+which can be parsed again without loss.
 """
 
 from __future__ import annotations
@@ -18,39 +18,39 @@ Group: TypeAlias = tuple[str, ...]
 Targets: TypeAlias = Group | tuple[Group, Group]
 
 KINDS: tuple[Kind, ...] = ("crash", "partition", "one_way", "pause", "slow", "drift", "lossy")
-"""The kinds that are drawn by default."""
+"""The kinds of random faults by default."""
 _ALL_KINDS: tuple[Kind, ...] = (*KINDS, "duplicate")
 _EVERYWHERE = ("lossy", "duplicate")
-"""The kinds that name no host."""
+"""The kinds without a host."""
 
 _BETWEEN: dict[str, str] = {"partition": " | ", "one_way": " -> "}
-"""The kinds that name two groups, and what stands between these in the text."""
+"""The kinds with two groups of hosts, and the separator in the text."""
 _VALUES: dict[str, tuple[str, float, float]] = {
     "slow": ("factor", 1.0, math.inf),
     "drift": ("rate", 0.0, math.inf),
     "lossy": ("probability", 0.0, 1.0),
     "duplicate": ("probability", 0.0, 1.0),
 }
-"""The kinds that have a value: what it is called, and its range."""
+"""The kinds with a value: its name and range."""
 _DRAWN: dict[str, tuple[float, ...]] = {
     "slow": (2.0, 5.0, 10.0, 50.0),
     "drift": (0.5, 0.9, 0.99, 1.01, 1.1, 2.0),
     "lossy": (0.01, 0.05, 0.2, 0.5),
     "duplicate": (0.01, 0.1, 0.5),
 }
-"""The values that a random fault has, from what happens daily to what breaks assumptions."""
+"""The values of random faults, from common to extreme ones."""
 _HOST = re.compile(r"[^\s,|>]+")
 _LINE = re.compile(
     r"(?P<at>\S+) s\s+(?P<kind>\w+)\s+(?P<targets>.+?)\s+for (?P<lasts>\S+) s"
     r"(?:\s+at (?P<point>\S.*)|\s+(?P<word>\w+) (?P<value>\S+))?"
 )
 _STEP_S = 0.001
-"""Random times are whole milliseconds, for people to read."""
+"""Random times are whole milliseconds, so that they are readable."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Fault:
-    """One thing that goes wrong for a while. `str(fault)` is its line in a schedule.
+    """One fault that lasts for a while. `str(fault)` is its line in a schedule.
 
     Attributes:
         at_s: when it begins, in seconds of true time from the start of the schedule.
@@ -58,11 +58,11 @@ class Fault:
             other), "one_way" (what the first group sends does not reach the second), "slow" (the host's network),
             "drift" (its clock), "lossy" (the whole network loses messages), "duplicate" (calls arrive twice).
         targets: names of hosts; two groups of names for "partition" and "one_way"; empty for "lossy" and "duplicate".
-        lasts_s: how long until it is undone.
+        lasts_s: its duration.
         value: the factor of "slow" (how many times slower), the rate of "drift" (seconds that the host's clock counts
             in one true second), the probability of "lossy" and "duplicate"; 0 for the other kinds.
-        point: where a "crash" waits for: the host loses its power when its code first reaches this `crash_point`
-            within the time, and has it again at the end. "" for at once.
+        point: for a "crash": the host loses its power when its code first reaches this `crash_point` during the fault,
+            and restarts at the end. "" for at once.
     """
 
     at_s: float
@@ -73,7 +73,7 @@ class Fault:
     point: str = ""
 
     def __post_init__(self) -> None:
-        """Raises ValueError when the fault makes no sense."""
+        """Raises ValueError if the fault is not valid."""
         if self.kind not in _ALL_KINDS:
             raise ValueError(
                 f"there is no fault of kind {self.kind!r}; the kinds are {', '.join(_ALL_KINDS)}"
@@ -102,12 +102,12 @@ class Fault:
 
     @property
     def ends_s(self) -> float:
-        """When it is undone, in seconds from the start of the schedule."""
+        """When it ends, in seconds from the start of the schedule."""
         return self.at_s + self.lasts_s
 
     @property
     def hosts(self) -> Group:
-        """Every host it names, those of both groups."""
+        """All its hosts, those of both groups included."""
         if self.kind in _BETWEEN:
             one, other = self.groups
             return one + other
@@ -122,14 +122,14 @@ class Fault:
 
     @property
     def victims(self) -> frozenset[str]:
-        """The hosts that it breaks: of two groups the smaller one, without which the others would not notice."""
+        """The hosts that it affects; of two groups the smaller one."""
         if self.kind in _BETWEEN:
             one, other = self.groups
             return frozenset(one if len(one) <= len(other) else other)
         return frozenset(self.hosts)
 
     def columns(self) -> tuple[str, str, str, str]:
-        """When, what, to whom, and how long and how much, as they stand in a schedule's text."""
+        """The parts of its line: time, kind, hosts, duration and value."""
         if self.kind in _BETWEEN:
             whom = _BETWEEN[self.kind].join(",".join(group) for group in self.groups)
         else:
@@ -147,19 +147,19 @@ class Fault:
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
-    """Faults in the order in which they begin. `str(schedule)` is a timeline that `Schedule.parse` reads back."""
+    """Faults in the order of their beginnings. `str(schedule)` is text that `Schedule.parse` reads."""
 
     faults: tuple[Fault, ...] = ()
 
     def __post_init__(self) -> None:
-        """Sort by the beginnings; what begins together keeps its order."""
+        """Sort by the beginnings; faults that begin together keep their order."""
         object.__setattr__(self, "faults", tuple(sorted(self.faults, key=lambda fault: fault.at_s)))
 
     @classmethod
     def parse(cls, text: str) -> Schedule:
-        """Read the text of a schedule, in which empty lines and lines that begin with # are left out.
+        """Read the text of a schedule. Empty lines and lines that begin with # are ignored.
 
-        Raises ValueError that names the line and what is wrong with it.
+        Raises ValueError that names the line and the problem.
         """
         faults: list[Fault] = []
         for number, line in enumerate(text.splitlines(), start=1):
@@ -172,7 +172,7 @@ class Schedule:
         return cls(tuple(faults))
 
     def at_points(self, rng: random.Random, points: Sequence[str]) -> Schedule:
-        """Let each crash, with an even chance, wait for one of these crash points instead of coming at once."""
+        """Let about half of the crashes happen at one of these crash points instead of at once."""
         return Schedule(
             tuple(
                 dataclasses.replace(fault, point=rng.choice(points))
@@ -205,18 +205,17 @@ def random_schedule(
     mean_gap_s: float = 5.0,
     at_most: int | None = None,
 ) -> Schedule:
-    """Draw faults that begin `mean_gap_s` apart and last as long, on average, and have all ended before `span_s`.
+    """A random schedule. On average faults begin `mean_gap_s` apart and last as long; all end before `span_s`.
 
-    A partition needs two hosts, and is not drawn for one. The same rng and hosts in the same order give the same
-    schedule in every process.
+    With a single host there are no partitions. The same generator and hosts give the same schedule in every process.
 
     Args:
-        rng: where chance comes from.
-        hosts: whom faults may befall.
-        span_s: how long the run is; end it later than this if it has to recover.
-        kinds: which faults to draw, each as likely as the others.
+        rng: source of randomness.
+        hosts: that may be affected.
+        span_s: time in which all faults begin and end. Run longer than this if the system has to recover.
+        kinds: the kinds of faults, all with the same probability.
         mean_gap_s: seconds of true time.
-        at_most: never break more hosts than this at a time, counted as `Fault.victims`. None: all may break at once.
+        at_most: the most hosts that are affected at a time, as in `Fault.victims`. None for no limit.
     """
     unknown = sorted(set(kinds) - set(_ALL_KINDS))
     if unknown:
@@ -226,7 +225,7 @@ def random_schedule(
     ]
     if not hosts or not drawn:
         raise ValueError(
-            f"none of the faults {sorted(kinds)} can befall hosts={list(hosts)}: name more of either"
+            f"none of the faults {sorted(kinds)} can affect hosts={list(hosts)}: name more of either"
         )
     if not 0.0 < mean_gap_s < math.inf or not 0.0 < span_s < math.inf:
         raise ValueError(f"span_s={span_s!r} and mean_gap_s={mean_gap_s!r} must both be finite and above 0")
@@ -256,7 +255,9 @@ def random_schedule(
 
 
 def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: int) -> Targets:
-    """Mostly one host, and sometimes several at once; partitions that leave some hosts in touch with both sides."""
+    """The hosts of a random fault: usually one, sometimes several; for partitions two groups, which need not include
+    all hosts.
+    """
     if kind in _EVERYWHERE:
         return ()
     if kind not in _BETWEEN:
@@ -273,7 +274,7 @@ def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: i
 def _check_targets(kind: Kind, targets: Targets) -> None:
     if kind in _EVERYWHERE:
         if targets:
-            raise ValueError(f"targets={targets!r}: {kind!r} befalls the whole network; leave them empty, ()")
+            raise ValueError(f"targets={targets!r}: {kind!r} affects the whole network; leave them empty, ()")
         return
     groups: tuple[object, ...] = targets if kind in _BETWEEN else (targets,)
     if kind in _BETWEEN and len(groups) != 2:
@@ -324,5 +325,5 @@ def _read_group(text: str) -> Group:
 
 
 def _number(seconds: float) -> str:
-    """The shortest text that reads back as the same float."""
+    """The shortest text for the same float."""
     return repr(float(seconds)).removesuffix(".0")

@@ -1,7 +1,7 @@
-"""One scenario with many seeds, in processes of their own: a sweep, and the proof that a seed says it all.
+"""Runs a scenario with many seeds in other processes, and checks that the seed alone determines a run.
 
-Each process plays one seed after the other and is replaced when it dies, which is the outcome of the seed it played.
-What is played, and how, is in `scenario`. Swarms of seeds are FoundationDB's way to test (Zhou et al., 2021, 4).
+Each process runs one seed after the other. When it dies, that is the outcome of the seed, and it is replaced. A single
+run is in `scenario`. Swarms of seeds are FoundationDB's way to test (Zhou et al., 2021, 4).
 """
 
 from __future__ import annotations
@@ -25,41 +25,44 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from rpcfw.testing.scenario import Outcome, ScenarioError, find, play
+from rpcfw.testing.scenario import ScenarioError, SeedOutcome, find, play
+from rpcfw.testing.virtual import steady_garbage
+
+__all__ = ["Different", "Sweep", "check_same"]
 
 SEEDS_PER_PROCESS = 500
-"""A process that has played so many is replaced: what user code piles up in it stays bounded."""
+"""Runs after which a process is replaced, which limits the memory that user code accumulates."""
 LIMIT_S = 300.0
-"""Real seconds after which a seed counts as hung; the slowest that do something take some ten."""
+"""Real seconds after which a run counts as hung. The slowest useful ones take about ten."""
 _LATE_S = 0.01
 _HASH_SEEDS = ("1", "271828")
 """Two values of PYTHONHASHSEED under which sets of strings iterate differently."""
 
 
 class Different(AssertionError):
-    """Two runs of one seed were not the same. The message says where they part."""
+    """Two runs of one seed were not equal. The message has the first difference."""
 
 
 class Sweep:
     """The outcomes of a scenario with many seeds, as they come. Iterate over it once.
 
-    Leaving the iteration early ends the processes. What scenarios print is dropped: replay a seed to see it.
+    Leaving the iteration early ends the processes. Output of scenarios is dropped: replay a seed to see it.
 
     Args:
         target: ``module:function`` or ``file.py:function``.
-        seeds: which, in this order; outcomes come in the order in which they end.
-        jobs: how many processes.
-        limit_s: real seconds after which a seed that has not ended is ended, and has failed; None: never.
+        seeds: in the order in which they begin; outcomes come in the order in which they end.
+        jobs: number of processes.
+        limit_s: real seconds after which a run is killed and counts as failed; None for no limit.
 
     Raises:
-        ScenarioError: on iterating, when the target names no scenario.
+        ScenarioError: during the iteration, if the target names no scenario.
     """
 
     def __init__(
         self, target: str, seeds: Iterable[int], *, jobs: int = 1, limit_s: float | None = LIMIT_S
     ) -> None:
         if jobs < 1:
-            raise ValueError(f"jobs={jobs} plays nothing: give at least 1")
+            raise ValueError(f"jobs={jobs} runs nothing: give at least 1")
         if limit_s is not None and not limit_s > 0:
             raise ValueError(f"limit_s={limit_s!r} must be above 0, or None for no limit")
         self.target = target
@@ -70,10 +73,10 @@ class Sweep:
 
     @property
     def playing(self) -> list[int]:
-        """The seeds that are being played now: where it hangs, if it does."""
+        """The seeds that are running now."""
         return sorted(player.seed for player in self._players.values())
 
-    def __iter__(self) -> Iterator[Outcome]:
+    def __iter__(self) -> Iterator[SeedOutcome]:
         try:
             while self._fill():
                 for connection in wait(list(self._players), self._patience_s()):
@@ -90,20 +93,20 @@ class Sweep:
                     yield outcome
                 for player in [player for player in self._players.values() if player.took_s() > self.limit_s]:
                     self._players.pop(player.connection).end()
-                    yield Outcome(player.seed, f"it had not ended after {self.limit_s:g} s", "", 0, 0.0)
+                    yield SeedOutcome(player.seed, f"it had not ended after {self.limit_s:g} s", "", 0, 0.0)
         finally:
             for player in self._players.values():
                 player.end()
 
     def _patience_s(self) -> float | None:
-        """How long to wait for an outcome before one of those that play has taken too long."""
+        """How long to wait for an outcome until the first run reaches its limit."""
         if self.limit_s == math.inf:
             return None
         longest_s = max(player.took_s() for player in self._players.values())
         return max(0.0, self.limit_s - longest_s) + _LATE_S
 
     def _fill(self) -> bool:
-        """Start processes as long as there are too few and seeds are left. False when none runs."""
+        """Start processes as needed. False if none runs."""
         while len(self._players) < self.jobs and (seed := next(self._seeds, None)) is not None:
             player = _Player(self.target)
             player.begin(seed)
@@ -111,14 +114,14 @@ class Sweep:
         return bool(self._players)
 
 
-def check_same(target: str, *seeds: int) -> list[Outcome]:
-    """Play each seed twice, in two processes that hash strings differently and play the seeds in opposite orders.
+def check_same(target: str, *seeds: int) -> list[SeedOutcome]:
+    """Run each seed twice, in two processes that hash strings differently and run the seeds in opposite orders.
 
     Returns:
-        The outcomes by seed, failures among them: whether a scenario passes is not the question here.
+        The outcomes by seed, including failures, which are not errors here.
 
     Raises:
-        Different: a seed did not give the same trace both times. The message shows the first event that differs.
+        Different: the traces of a seed differ. The message shows the first difference.
         ScenarioError: the target names no scenario.
     """
     one, other = _play_twice(target, seeds)
@@ -133,13 +136,13 @@ def check_same(target: str, *seeds: int) -> list[Outcome]:
 
 def _play_twice(
     target: str, seeds: Sequence[int], traces: str | None = None
-) -> tuple[dict[int, Outcome], dict[int, Outcome]]:
+) -> tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]]:
     """The outcomes in one process and in the other."""
     with contextlib.ExitStack() as ends:
         players = [_Player(target, hash_seed, traces and traces + hash_seed) for hash_seed in _HASH_SEEDS]
         for player in players:
             ends.callback(player.end)
-        outcomes: tuple[dict[int, Outcome], dict[int, Outcome]] = ({}, {})
+        outcomes: tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]] = ({}, {})
         for pair in zip(seeds, reversed(seeds), strict=True):
             for player, seed in zip(players, pair, strict=True):
                 player.begin(seed)
@@ -151,24 +154,24 @@ def _play_twice(
 
 
 def _difference(target: str, seed: int) -> str:
-    """Where two runs of a seed part, found by playing it twice more, alone."""
+    """The first difference between two runs of a seed, found by running it twice more."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-sim-") as folder:
         one, other = _play_twice(target, [seed], f"{folder}/")
         if one[seed].digest == other[seed].digest:
-            return "Alone it gives the same run twice: state of the process outlives a run, and changes the next."
+            return "Alone it gives the same run twice: state that one run leaves in the process changes the next."
         first, second = (
             Path(folder, hash_seed).read_text(encoding="utf-8").splitlines() for hash_seed in _HASH_SEEDS
         )
     lines = next((pair for pair in itertools.zip_longest(first, second) if pair[0] != pair[1]), None)
     where = "\n".join(f"  {line or '(no more events)'}" for line in lines or ["(among events not kept)"])
-    return f"The first difference:\n{where}\nLook there for sets of strings, the wall clock, and chance without a seed."
+    return f"The first difference:\n{where}\nLook for sets of strings, the wall clock and unseeded random numbers."
 
 
 class _Player:
-    """A process that plays the seeds it is told to, as seen from here."""
+    """A process that runs seeds, as seen by the parent."""
 
     def __init__(self, target: str, hash_seed: str | None = None, trace: str | None = None) -> None:
-        """With `trace`, the lines of a run's trace are written to that file."""
+        """With `trace`, the lines of the traces are written to that file."""
         context = multiprocessing.get_context("spawn")
         self.connection, theirs = context.Pipe()
         self._target = target
@@ -185,22 +188,22 @@ class _Player:
 
     @property
     def is_fit(self) -> bool:
-        """Whether it can play another seed."""
+        """Whether it can run another seed."""
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
     def begin(self, seed: int) -> None:
-        """Tell it to play; it need not have started yet."""
+        """Let it run a seed. It may still be starting."""
         self.seed = seed
         self._began_s = time.monotonic()
-        with contextlib.suppress(BrokenPipeError):  # `take` finds out what became of it
+        with contextlib.suppress(BrokenPipeError):  # `take` reports its death
             self.connection.send_bytes(json.dumps(seed).encode())
 
     def took_s(self) -> float:
-        """Real seconds since it was told to play."""
+        """Real seconds since it got its seed."""
         return time.monotonic() - self._began_s
 
-    def take(self) -> Outcome | None:
-        """Read what it says: None when it has only become ready."""
+    def take(self) -> SeedOutcome | None:
+        """Read a message: an outcome, or None if it has only become ready."""
         try:
             told: dict[str, Any] = json.loads(self.connection.recv_bytes())
         except (EOFError, ConnectionResetError):
@@ -211,37 +214,34 @@ class _Player:
             self._ready = True
             return None
         self._played += 1
-        return Outcome(**told)
+        return SeedOutcome(**told)
 
-    def outcome(self) -> Outcome:
-        """Wait for what came of the seed it was told to play."""
+    def outcome(self) -> SeedOutcome:
+        """Wait for the outcome of its seed."""
         while (outcome := self.take()) is None:
             pass
         return outcome
 
     def end(self) -> None:
-        """Kill it, whatever it does: it has nothing to lose."""
+        """Kill it."""
         self._process.kill()
         self._process.join()
         self.connection.close()
 
-    def _died(self) -> Outcome:
+    def _died(self) -> SeedOutcome:
         self._process.join()
         code = self._process.exitcode or 0
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         if not self._ready:
-            raise RuntimeError(
-                f"a process died before it could play {self._target} ({how}); stderr says more"
-            )
-        return Outcome(self.seed, f"the process that played it died: {how}", "", 0, 0.0)
+            raise RuntimeError(f"a process died before it could run {self._target} ({how}); stderr says more")
+        return SeedOutcome(self.seed, f"its process died: {how}", "", 0, 0.0)
 
 
 @contextlib.contextmanager
 def _starting(hash_seed: str | None) -> Iterator[None]:
-    """While processes start: with that PYTHONHASHSEED, if any, and without the script that runs here.
+    """A context for starting processes, with a PYTHONHASHSEED if given, and without the parent's script.
 
-    A spawned process imports the script of its parent, which would start the sweep again unless the script is guarded;
-    nothing of it is needed.
+    A spawned process imports the parent's main script, which would begin again if it has no guard. It is not needed.
     """
     script, before = sys.modules["__main__"], os.environ.get("PYTHONHASHSEED")
     sys.modules["__main__"] = ModuleType("__main__")
@@ -258,8 +258,8 @@ def _starting(hash_seed: str | None) -> Iterator[None]:
 
 
 def _serve(connection: Connection, target: str, trace: str | None) -> None:
-    """The other process: play what is asked for until nobody asks any more."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches who asks, and that one kills this
+    """The main function of the process: run seeds until the parent closes the pipe."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent, which kills this process
     try:
         scenario = find(target)
     except ScenarioError as error:
@@ -267,9 +267,9 @@ def _serve(connection: Connection, target: str, trace: str | None) -> None:
         return
     _be_silent()
     gc.collect()
-    gc.freeze()  # what is loaded by now stays; the collections between runs need not walk it
+    gc.freeze()  # modules that are loaded already are excluded from garbage collection
     connection.send_bytes(json.dumps({"ready": True}).encode())
-    with contextlib.suppress(EOFError, BrokenPipeError):
+    with contextlib.suppress(EOFError, BrokenPipeError), steady_garbage():
         while True:
             seed: int = json.loads(connection.recv_bytes())
             played = play(scenario, seed)
@@ -282,7 +282,7 @@ def _serve(connection: Connection, target: str, trace: str | None) -> None:
 
 
 def _be_silent() -> None:
-    """Drop what is printed and logged, as a thousand runs say it a thousand times; but not a crash's last words."""
+    """Drop the output and logs of all runs, but not that of a crash of the interpreter."""
     faulthandler.enable(os.dup(2))
     nowhere = os.open(os.devnull, os.O_WRONLY)
     sys.stdout.flush()

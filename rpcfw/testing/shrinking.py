@@ -1,6 +1,6 @@
-"""From a schedule of faults that makes a run fail to a short one with round numbers that still does.
+"""Reduces a schedule of faults that makes a run fail to a short one with round numbers that still does.
 
-Knows schedules and a question to ask about them, and runs nothing itself. Faults are dropped by delta debugging
+A function that is passed in runs the system. Faults are removed by delta debugging
 (Zeller and Hildebrandt, Simplifying and Isolating Failure-Inducing Input, IEEE TSE 2002, algorithm ddmin).
 """
 
@@ -15,25 +15,25 @@ from rpcfw.testing.schedule import Fault, Schedule, Targets
 Faults = tuple[Fault, ...]
 
 _DURATIONS_S = tuple(round(digit * 10.0**power, 3) for power in range(-3, 5) for digit in (1, 2, 5))
-"""What durations are shortened to: round numbers from a millisecond to some hours."""
+"""The durations that are tried: round numbers from a millisecond to some hours."""
 _DIGITS = (-1, 0, 1, 2)
-"""Times are rounded to tens of seconds if that will do, then to seconds, tenths and hundredths."""
+"""Times are rounded to tens of seconds if it still fails then, or to seconds, tenths or hundredths."""
 
 
 def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: int = 200) -> Schedule:
-    """Find a simpler schedule that still fails: fewer faults, of fewer hosts, then shorter, then at rounder times.
+    """Find a simpler schedule that still fails: fewer faults, fewer hosts, shorter faults, rounder times.
 
-    Nothing is drawn: the same schedule and the same answers give the same result. No fault ends later than it did.
+    It is deterministic. No fault ends later than before.
 
     Args:
         schedule: one that fails.
-        fails: runs the system under a schedule and says whether the failure in question is there again. It is asked
-            about each schedule once at most.
-        attempts: how often it may be asked; the result is the best one so far.
+        fails: runs the system under a schedule, and returns whether the failure occurs again. It is called at most once
+            for each schedule.
+        attempts: the most calls of `fails`; the result is the best schedule so far.
 
     Raises:
-        ValueError: the schedule that is to be shrunk does not fail itself, so that the failure does not depend on
-            seed and schedule alone; or attempts is less than 1.
+        ValueError: the given schedule does not fail, so that the failure does not depend on seed and schedule alone; or
+            `attempts` is less than 1.
     """
     if attempts < 1:
         raise ValueError(
@@ -48,7 +48,7 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
     for index in range(len(faults)):
         faults = _with_fewer_hosts(faults, index, question)
     longer: Faults = ()
-    while faults != longer:  # a fault that need not last is often one that has to outlast another
+    while faults != longer:  # often a fault only has to last longer than another one
         longer = faults
         for index in range(len(faults)):
             faults = _shorter(faults, index, question)
@@ -59,7 +59,7 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
 
 
 class _Question:
-    """Whether faults fail, asked once for each schedule; the answer is no when there are no attempts left."""
+    """Whether a run with these faults fails, with a cache; False when there are no attempts left."""
 
     def __init__(self, fails: Callable[[Schedule], bool], attempts: int) -> None:
         self._fails = fails
@@ -77,7 +77,7 @@ class _Question:
 
 
 def _fewest(faults: Faults, question: _Question) -> Faults:
-    """Drop faults until each one that is left is needed, if the attempts suffice (ddmin)."""
+    """Remove faults until all that are left are needed, as far as there are attempts (ddmin)."""
     parts = 2
     while len(faults) > 1:
         bounds = [len(faults) * part // parts for part in range(parts + 1)]
@@ -108,7 +108,7 @@ def _with_fewer_hosts(faults: Faults, index: int, question: _Question) -> Faults
 
 
 def _without(fault: Fault, host: str) -> Iterator[Targets]:
-    """The targets without a host, where any are left."""
+    """The targets without a host, if any are left."""
     if fault.kind in ("partition", "one_way"):
         one, other = (tuple(name for name in group if name != host) for group in fault.groups)
         if one and other:
@@ -118,7 +118,7 @@ def _without(fault: Fault, host: str) -> Iterator[Targets]:
 
 
 def _shorter(faults: Faults, index: int, question: _Question) -> Faults:
-    """Search for the shortest round duration that will do, taking it that what fails would fail for longer, too."""
+    """Search for the shortest round duration that still fails, assuming that longer ones fail as well."""
     fault = faults[index]
     durations = [duration_s for duration_s in _DURATIONS_S if duration_s < fault.lasts_s]
     low, high = 0, len(durations)
@@ -133,7 +133,7 @@ def _shorter(faults: Faults, index: int, question: _Question) -> Faults:
 
 
 def _rounder_together(faults: Faults, question: _Question) -> Faults:
-    """Round when all faults begin; the fewer digits the better."""
+    """Round the beginnings of all faults to as few digits as possible."""
     for digits in _DIGITS:
         simpler = tuple(dataclasses.replace(fault, at_s=_floor(fault.at_s, digits)) for fault in faults)
         if question.ask(simpler):
@@ -142,7 +142,7 @@ def _rounder_together(faults: Faults, question: _Question) -> Faults:
 
 
 def _rounder(faults: Faults, index: int, question: _Question) -> Faults:
-    """Round when one fault begins, and how long it lasts."""
+    """Round the beginning and the duration of one fault."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
         if question.ask(_replaced(faults, index, fault)):
@@ -162,6 +162,6 @@ def _replaced(faults: Faults, index: int, fault: Fault) -> Faults:
 
 
 def _floor(number: float, digits: int) -> float:
-    """Round down, so that no fault comes to end later."""
+    """Round down, so that no fault ends later."""
     rounded = round(number, digits)
     return rounded if rounded <= number else round(rounded - 10.0**-digits, digits)

@@ -1,7 +1,7 @@
-"""A cluster of simulated hosts: loop, network, trace and hosts of one seed, and the scenario that plays on them.
+"""Simulation: a cluster of simulated hosts with its loop, network and trace, on which a scenario runs.
 
-The scenario runs on a host of its own, ``test``, and may make calls as any client does. What it does to the others
-(crash, partition, pause) it does through the simulation, which is also the cluster of a `Nemesis`.
+The scenario runs on a host named ``test``, and can make calls like any client. It crashes, separates and pauses other
+hosts through the simulation, which also implements the cluster of a `Nemesis`.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ SCENARIO = "test"
 
 
 class Simulation:
-    """Everything of one run.
+    """One run.
 
     Args:
-        seed: of all chance; the same seed gives the same run.
-        permute: also draw the order in which tasks that are ready run.
+        seed: of all randomness; the same seed gives the same run.
+        permute: run ready tasks in a random order.
         conditions: of the network.
-        limit_s: virtual seconds after which the run fails, as it waits for what never happens.
-        keep_events: how many of the latest events the trace keeps in memory.
+        limit_s: virtual seconds after which the run fails.
+        keep_events: number of events that the trace keeps in memory.
 
     Attributes:
         loop: the event loop.
         network: the network under it.
-        trace: what happened.
-        rng: chance for the scenario itself.
+        trace: the record of events.
+        rng: source of randomness for the scenario.
         hosts: by name.
-        schedules: the faults that were injected, for whoever reports a failure.
-        fails_on: errors that end the run when a handler raises them, though their callers are told; at first none.
+        schedules: the faults that were injected, for reports of failures.
+        fails_on: types of errors that end the run when a handler raises them; none by default.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Simulation:
         return self.loop.global_time() - START_S
 
     def host(self, name: str, main: Main | None = None) -> Host:
-        """The host of that name, made when it is first asked for; with `main` it runs that at once."""
+        """The host of that name, which is created at the first call. With `main` it runs that at once."""
         host = self.hosts.get(name)
         if host is None:
             host = Host(name, self.loop, self.network, self.loop.rng(f"disk of {name}"), self)
@@ -88,9 +88,9 @@ class Simulation:
         return host
 
     def run(self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
-        """Play a scenario to its end, end what it leaves behind, and return what it returns. Once only.
+        """Run a scenario, cancel the tasks that it leaves, and return its result. Call it once.
 
-        The `random` module is seeded meanwhile, and put back as it was.
+        The `random` module is seeded during the run, and restored afterwards.
         """
         _refuse_in_coroutines()
         before = random.getstate()
@@ -119,7 +119,7 @@ class Simulation:
     # ------------------------------------------------------------------------------- what happens to the cluster
 
     async def crash(self, host: str) -> None:
-        """Take a host's power."""
+        """Cut a host's power."""
         self.hosts[host].crash()
 
     async def restart(self, host: str) -> None:
@@ -127,11 +127,11 @@ class Simulation:
         self.hosts[host].restart()
 
     def crash_at(self, host: str, point: str) -> None:
-        """Take a host's power when its code next reaches this `crash_point`."""
+        """Cut a host's power when its code next reaches this `crash_point`."""
         self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
-        """Let a host pass the points that `crash_at` named, and switch it on again if it is down; whether it was."""
+        """Remove the crash points of a host, and switch it on again if it is down; whether it was."""
         for crashed in self._waiting.pop(host, ()):
             crashed.cancel()
         was_down = not self.hosts[host].is_up
@@ -144,11 +144,11 @@ class Simulation:
         self.hosts[host].pause()
 
     def resume(self, host: str) -> None:
-        """Let it go on."""
+        """Continue after `pause`."""
         self.hosts[host].resume()
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool = False) -> None:
-        """Lose what passes between two groups of hosts; if `one_way` only what the first sends."""
+        """Lose all messages between two groups of hosts, or with `one_way` only those from the first."""
         self.network.partition(group_a, group_b, one_way)
 
     def heal(self, group_a: Group = (), group_b: Group = ()) -> None:
@@ -156,55 +156,56 @@ class Simulation:
         self.network.heal(group_a, group_b)
 
     def slow(self, host: str, factor: float) -> None:
-        """Make a host's network so many times slower; 1 is the usual."""
+        """Make a host's network slower by this factor; 1 is normal."""
         self.network.slow(host, factor)
 
     def drift(self, host: str, rate: float) -> None:
-        """Let a host's clock count so many seconds in each true one; 1 is right."""
+        """Let a host's clock run at this rate, in seconds per true second; 1 is correct."""
         self.hosts[host].drift(rate)
 
     def lossy(self, probability: float) -> None:
-        """Lose so many more messages than usual, everywhere; 0 is the usual."""
+        """Lose additional messages everywhere with this probability; 0 is normal."""
         self.network.lossy(probability)
 
     def duplicate_calls(self, probability: float, after_s: Delay | float = LATER_S) -> None:
-        """Let unary calls arrive twice with this probability, as if their client had tried again; 0 is the usual.
+        """Let unary calls arrive twice with this probability, as if their client had repeated them; 0 is normal.
 
-        The second comes `after_s` later, over a connection of its own, whatever became of the first and of its client.
+        The second one comes `after_s` later over another connection, whatever has happened to the first one and its
+        client.
         """
         if not 0 <= probability <= 1:
             raise ValueError(f"probability={probability!r} must be 0.0 to 1.0")
         self._duplicates.probability, self._duplicates.after_s = probability, after_s
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """The handler that makes the attempts of a client which a host has made: see `duplicate_calls`."""
+        """Wrap the handler that makes the attempts of a client on a host; see `duplicate_calls`."""
         return self._duplicates.around_attempts(handler, client)
 
     def record(self, kind: str, host: str, text: str = "") -> None:
-        """Note what the nemesis, or a scenario, says of a fault; what comes of it is noted where it happens."""
+        """Record a fault, for the nemesis or a scenario. Its effects are recorded where they occur."""
         self.trace.record("note", host, f"{kind}: {text}" if text else kind)
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
-        """A host tells what happened to it."""
+        """Record an event of a host."""
         self.trace.record(kind, host, text)
 
     def failed(self, host: str, error: BaseException) -> None:
-        """The main of a host has raised an error: end the run with it."""
+        """End the run with an error of the main function of a host."""
         self.trace.record("failed", host, f"{type(error).__name__}: {error}")
         if self._failure is not None and not self._failure.done():
             self._failure.set_result(error)
 
     def raised(self, host: str, error: BaseException) -> None:
-        """A handler has raised an error that its interface does not declare: end the run if that was asked for."""
+        """A handler has raised an error that its interface does not declare: end the run if `fails_on` has its type."""
         if isinstance(error, self.fails_on):
             self.failed(host, error)
 
     def faults(self) -> str:
-        """The schedules injected so far, in the text that `Schedule.parse` reads; empty where there were none."""
+        """The schedules that were injected, as text for `Schedule.parse`; empty without any."""
         return "\n\n".join(str(schedule) for schedule in self.schedules)
 
     def inject(self, schedule: Schedule) -> asyncio.Task[None]:
-        """Let the faults of a schedule befall the cluster from now on; the task ends when the last is undone."""
+        """Begin to inject the faults of a schedule. The task ends when the last one has been undone."""
         self.schedules.append(schedule)
         run = Nemesis().run(self, schedule)
         return self.loop.create_task(run, name="nemesis", context=context_on(None))
@@ -218,9 +219,9 @@ def simulate(
     conditions: Conditions | None = None,
     limit_s: float | None = 86_400.0,
 ) -> T:
-    """Play a scenario on a cluster of its own; the same seed plays the same.
+    """Run a scenario on a new cluster. The same seed gives the same run.
 
-    Raises what the scenario raises, with a note that names the seed and the faults that were injected.
+    Errors of the scenario are raised with a note that has the seed and the faults that were injected.
     """
     _refuse_in_coroutines()
     simulation = Simulation(seed, permute=permute, conditions=conditions, limit_s=limit_s)
@@ -235,5 +236,5 @@ def simulate(
 def _refuse_in_coroutines() -> None:
     if asyncio._get_running_loop() is not None:
         raise RuntimeError(
-            "a simulation runs a loop of its own: play it from plain code, not from a coroutine"
+            "a simulation runs a loop of its own: run it from synchronous code, not from a coroutine"
         )

@@ -1,7 +1,4 @@
-"""What a loop is asked of the network, passed on to a simulated one, on behalf of the host whose code asks.
-
-Only the loop's side of it: the network itself is `SimNetwork` to this module, any object with these methods.
-"""
+"""The network methods of a simulated loop, which call a simulated network on behalf of the current host."""
 
 from __future__ import annotations
 
@@ -9,11 +6,11 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from rpcfw.testing.clock import host_name
-from rpcfw.testing.refusals import Unsimulated, refuse_options
+from rpcfw.testing.refusals import RealIOError, refuse_options
 
 
 class SimNetwork(Protocol):
-    """A simulated network, as a loop uses it. `host_name` is where the asking code runs, `clock.OUTSIDE` on no host."""
+    """The methods that a loop needs of a simulated network. `host_name` is the current host, or `clock.OUTSIDE`."""
 
     async def create_connection(
         self, host_name: str, protocol_factory: Callable[[], Any], host: Any, port: Any, /, **options: Any
@@ -49,7 +46,7 @@ class SimNetwork(Protocol):
 
 
 class SimSockets:
-    """The network methods of a loop. `network` is None until there is one, and then they raise Unsimulated."""
+    """The network methods of a loop. They raise RealIOError as long as `network` is None."""
 
     network: SimNetwork | None = None
 
@@ -94,5 +91,5 @@ class SimSockets:
 
     def _network(self, call: str) -> SimNetwork:
         if self.network is None:
-            raise Unsimulated(f"{call} on a loop without a network", "set loop.network, or use Simulation")
+            raise RealIOError(f"{call} on a loop without a network", "set loop.network, or use Simulation")
         return self.network

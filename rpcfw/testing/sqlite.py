@@ -1,12 +1,13 @@
 """SQLite databases on a simulated disk, for programs that use the standard library's `sqlite3`.
 
-`connect` gives what ``sqlite3.connect(name, isolation_level=None)`` gives, as far as most programs need it, so that the
-same code runs in production and in simulations. What uses apsw takes `DiskVFS` instead.
+`connect` returns a connection like ``sqlite3.connect(name, isolation_level=None)``, with the methods that most programs
+need, so that the same code runs in production and in simulations. With apsw use `DiskVFS`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -29,22 +30,22 @@ _ERRORS: dict[int, type[sqlite3.Error]] = {
     apsw.SQLITE_CORRUPT: sqlite3.DatabaseError,
     apsw.SQLITE_NOTADB: sqlite3.DatabaseError,
 }
-"""Result code of SQLite: what `sqlite3` raises for it. For all others that is an OperationalError."""
+"""From result codes of SQLite to the errors of `sqlite3`; all others are an OperationalError."""
 
 
 def connect(disk: Disk, name: str) -> Connection:
     """Open a database on a disk, such as ``connect(host.disk, "orders.db")``; a missing one is created.
 
-    As with ``isolation_level=None`` no transaction begins by itself: say ``BEGIN IMMEDIATE``.
+    As with ``isolation_level=None`` there are no implicit transactions: use ``BEGIN IMMEDIATE``.
     """
     return Connection(disk, name)
 
 
 class Connection:
-    """What `connect` gives: the methods of `sqlite3.Connection` that are named here, and its errors.
+    """A connection with these methods of `sqlite3.Connection`, and its errors.
 
     Attributes:
-        apsw: the connection behind it, for all else that SQLite can do.
+        apsw: the underlying connection, for other features of SQLite.
     """
 
     def __init__(self, disk: Disk, name: str) -> None:
@@ -68,38 +69,42 @@ class Connection:
         return cursor
 
     def cursor(self) -> Cursor:
-        """A cursor of its own."""
+        """A new cursor."""
         if not self._vfs.has_power():
             raise sqlite3.OperationalError(
                 "the disk lost power since this database was opened; open it again"
             )
-        with _errors_of_sqlite3():
+        try:
             return Cursor(self.apsw.cursor())
+        except apsw.Error as error:
+            raise _as_sqlite3(error) from error
 
     def commit(self) -> None:
-        """End the open transaction, if there is one, and keep what it did."""
+        """Commit the open transaction, if there is one."""
         if self.in_transaction:
             self.execute("COMMIT")
 
     def rollback(self) -> None:
-        """End the open transaction, if there is one, and undo what it did."""
+        """Roll back the open transaction, if there is one."""
         if self.in_transaction:
             self.execute("ROLLBACK")
 
     def close(self) -> None:
-        """Close it; an open transaction is undone."""
+        """Close it, and roll back an open transaction."""
         with _errors_of_sqlite3():
             self.apsw.close()
 
     @property
     def in_transaction(self) -> bool:
         """Whether a transaction is open."""
-        with _errors_of_sqlite3():
+        try:
             return self.apsw.in_transaction
+        except apsw.Error as error:
+            raise _as_sqlite3(error) from error
 
     @property
     def total_changes(self) -> int:
-        """How many rows were changed since it was opened."""
+        """Number of rows that were changed since it was opened."""
         with _errors_of_sqlite3():
             return self.apsw.total_changes()
 
@@ -119,8 +124,8 @@ class Cursor:
     """The rows of a statement, as tuples.
 
     Attributes:
-        rowcount: how many rows an INSERT, UPDATE, DELETE or REPLACE has changed; -1 for other statements.
-        lastrowid: of the row that was inserted last on this connection.
+        rowcount: number of rows that an INSERT, UPDATE, DELETE or REPLACE has changed; -1 for other statements.
+        lastrowid: the id of the row that was inserted last on this connection.
     """
 
     def __init__(self, cursor: apsw.Cursor) -> None:
@@ -130,7 +135,14 @@ class Cursor:
 
     def execute(self, sql: str, parameters: Parameters = (), /) -> Cursor:
         """Run one statement."""
-        return self.executemany(sql, [parameters])
+        try:  # simulations spend much of their time here: no context manager
+            self._cursor.execute(sql, parameters)
+            connection = self._cursor.connection
+            self.lastrowid = connection.last_insert_rowid()
+            self.rowcount = connection.changes() if _counts_rows(sql) else -1
+        except apsw.Error as error:
+            raise _as_sqlite3(error) from error
+        return self
 
     def executemany(self, sql: str, parameters: Iterable[Parameters], /) -> Cursor:
         """Run one statement with each of these parameters."""
@@ -141,7 +153,7 @@ class Cursor:
                 self._cursor.execute(sql, each)
                 changed += connection.changes()
             self.lastrowid = connection.last_insert_rowid()
-        self.rowcount = changed if _CHANGES.match(sql) else -1
+        self.rowcount = changed if _counts_rows(sql) else -1
         return self
 
     def fetchone(self) -> tuple[Any, ...] | None:
@@ -150,10 +162,13 @@ class Cursor:
 
     def fetchall(self) -> list[tuple[Any, ...]]:
         """All rows that are left."""
-        return list(self)
+        try:
+            return self._cursor.fetchall()
+        except apsw.Error as error:
+            raise _as_sqlite3(error) from error
 
     def close(self) -> None:
-        """Be done with it."""
+        """Close the cursor."""
         with _errors_of_sqlite3():
             self._cursor.close()
 
@@ -166,17 +181,26 @@ class Cursor:
             return row
 
 
+@functools.lru_cache(maxsize=1024)
+def _counts_rows(sql: str) -> bool:
+    """Whether `sqlite3` says how many rows a statement has changed."""
+    return _CHANGES.match(sql) is not None
+
+
 @contextlib.contextmanager
 def _errors_of_sqlite3() -> Iterator[None]:
-    """Raise the error that `sqlite3` would."""
+    """Convert errors to those of `sqlite3`."""
     try:
         yield
     except apsw.Error as error:
-        code = getattr(error, "extendedresult", None)
-        if (
-            code is None
-        ):  # not SQLite said so, but apsw: a connection that is closed, parameters that are missing
-            raise sqlite3.ProgrammingError(str(error)) from error
-        told = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(str(error))
-        told.sqlite_errorcode = code
-        raise told from error
+        raise _as_sqlite3(error) from error
+
+
+def _as_sqlite3(error: apsw.Error) -> sqlite3.Error:
+    """The error that `sqlite3` would raise."""
+    code = getattr(error, "extendedresult", None)
+    if code is None:  # an error of apsw itself: a closed connection, or missing parameters
+        return sqlite3.ProgrammingError(str(error))
+    told = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(str(error))
+    told.sqlite_errorcode = code
+    return told

@@ -1,6 +1,6 @@
-"""SQLite's files on a simulated disk: what it has not synced, a crash of the host takes.
+"""DiskVFS: stores the files of SQLite on a simulated disk, where a crash may lose what was not synced.
 
-The calls are those of SQLite's own VFS for Unix (os_unix.c): which files it syncs, and when it syncs their directory.
+Files and directories are synced as in SQLite's own VFS for Unix (os_unix.c).
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from rpcfw.testing.disk import Disk
 __all__ = ["DiskVFS", "apsw"]
 
 _NEW_NAMES = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | apsw.SQLITE_OPEN_WAL
-"""Files whose first sync also brings their name to the disk."""
+"""Files for which the first sync also syncs the directory."""
 _LOCKS_OF = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
-"""The VFS of the machine whose locks are used; this one keeps the shared memory of a write-ahead log off the disk."""
+"""The real VFS that provides locks. This one keeps the shared memory of a write-ahead log off the disk."""
 _UNIX_EPOCH_MS = 210_866_760_000_000
-"""1970 as SQLite counts: from noon of 24 November 4714 BC."""
+"""The beginning of 1970 as a Julian day, as SQLite counts."""
 _numbers = itertools.count(1)
 _left: list[apsw.Connection] = []
-"""Connections of hosts that have crashed; the next one to be opened closes them."""
+"""Connections of crashed hosts, which are closed when the next one is opened."""
 atexit.register(_left.clear)
 
 
 class DiskVFS(apsw.VFS):
-    """A VFS on a simulated disk until that loses its power: make another one after each crash.
+    """A VFS on a simulated disk. Make another one after each crash.
 
     Before SQLite changes a file it passes a crash point: ``sqlite write NAME``, ``sqlite truncate NAME``,
     ``sqlite sync NAME`` and ``sqlite delete NAME``.
 
     Attributes:
-        name: for the constructor of `apsw.Connection`: ``apsw.Connection("orders.db", vfs=vfs.name)``. SQLite knows it
-            for as long as this object or such a connection exists.
+        name: for the constructor of `apsw.Connection`: ``apsw.Connection("orders.db", vfs=vfs.name)``. It is registered
+            as long as this object or such a connection exists.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -58,17 +58,13 @@ class DiskVFS(apsw.VFS):
         super().__init__(self.name)
 
     def has_power(self) -> bool:
-        """Whether the disk has had power ever since this VFS was made."""
-        try:
-            self._disk.check_power("the database")
-        except OSError:
-            return False
-        return self._life == self._disk.life
+        """Whether there was no crash since this VFS was made."""
+        return self._life == self._disk.life and self._disk.has_power()
 
     # ------------------------------------------------------------------------- what SQLite asks for, by its names
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> _File:  # type: ignore[override]
-        """Open a file; without a name one that only this connection knows."""
+        """Open a file; without a name a temporary one."""
         flags[1] = flags[0]
         if name is None:
             return _File(self, Disk(random.Random(0)), "temporary", flags[0])
@@ -79,7 +75,7 @@ class DiskVFS(apsw.VFS):
             raise _told(apsw.SQLITE_CANTOPEN, error) from error
 
     def xDelete(self, filename: str, syncdir: bool) -> None:
-        """Remove a file, such as a journal, whose end commits a transaction."""
+        """Remove a file. Removing a journal commits its transaction."""
         crash_point(f"sqlite delete {filename}")
         if self.has_power():
             try:
@@ -97,27 +93,27 @@ class DiskVFS(apsw.VFS):
         return self.has_power() and self._disk.exists(pathname)
 
     def xFullPathname(self, name: str) -> str:
-        """The name itself: the disk has one directory."""
+        """The name itself, since there is only one directory."""
         return name
 
     def xSleep(self, microseconds: int) -> int:
-        """Tell a busy handler that it has waited. Nobody could release a lock meanwhile."""
+        """Return at once, since no other code could release a lock meanwhile."""
         return microseconds
 
     def xCurrentTimeInt64(self) -> int:
-        """The machine's date, which simulations leave as it is."""
+        """The real date, which simulations do not change."""
         return _UNIX_EPOCH_MS + int(time.time() * 1_000)
 
     def xGetLastError(self) -> tuple[int, str | None]:
-        """Nothing: the error that is raised says it."""
+        """Nothing, since the raised error has the details."""
         return 0, None
 
 
 class _File:
-    """An open file, of which apsw wants SQLite's methods and no base class.
+    """An open file, with the methods that apsw calls.
 
-    SQLite also writes when a connection is closed, which may be long after a crash, when Python collects it. From the
-    crash on that does nothing, and raises nothing, as nobody could be told. Only a new transaction is refused.
+    SQLite also writes when a connection is closed, which may be long after a crash, when it is garbage. Such calls are
+    ignored without an error; only new transactions are refused.
     """
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
@@ -127,6 +123,7 @@ class _File:
         self._vfs = vfs
         self._disk = disk
         self._name = name
+        self._before_write = f"sqlite write {name}"
         self._is_log = bool(flags & apsw.SQLITE_OPEN_WAL)
         self._sync_name = create and bool(flags & _NEW_NAMES)
         self._file = disk.open(name, create=create)
@@ -135,21 +132,20 @@ class _File:
         self._file.close()
 
     def xRead(self, amount: int, offset: int) -> bytes:
-        if not self._vfs.has_power():
-            return b""
         try:
             return self._file.pread(amount, offset)
         except OSError as error:
+            if not self._vfs.has_power():
+                return b""
             raise _told(apsw.SQLITE_IOERR_READ, error) from error
 
     def xWrite(self, data: bytes, offset: int) -> None:
-        crash_point(f"sqlite write {self._name}")
+        crash_point(self._before_write)
         try:
-            if self._vfs.has_power():
-                self._file.pwrite(data, offset)
-            elif self._is_log:  # which only transactions write to
-                raise _no_power(self._name)
+            self._file.pwrite(data, offset)
         except OSError as error:
+            if not self._is_log and not self._vfs.has_power():  # only transactions write to the log
+                return
             raise _told(apsw.SQLITE_IOERR_WRITE, error) from error
 
     def xTruncate(self, newsize: int) -> None:
@@ -178,25 +174,25 @@ class _File:
         return 4_096
 
     def xDeviceCharacteristics(self) -> int:
-        return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE  # a torn write leaves the bytes beside it as they were
+        return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE  # a torn write does not change adjacent bytes
 
     def xFileControl(self, op: int, ptr: int) -> bool:
         return False
 
     def xLock(self, level: int) -> None:
-        """Nobody else has it open."""
+        """There are no other connections."""
 
     def xUnlock(self, level: int) -> None:
-        """Nobody else has it open."""
+        """There are no other connections."""
 
     def xCheckReservedLock(self) -> bool:
         return False
 
 
 class _Database(_File, apsw.VFSFile):
-    """The file that connections lock, and the shared memory by which they find their way in its write-ahead log.
+    """The locks of a database, and the shared memory for its write-ahead log.
 
-    For both SQLite uses an empty file of the machine, another one after each crash.
+    For both SQLite uses an empty real file, a new one after each crash.
     """
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
@@ -207,9 +203,7 @@ class _Database(_File, apsw.VFSFile):
         sharing.files.add(self)
         self._sharing = sharing
         apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
-        apsw.VFSFile.xLock(
-            self, apsw.SQLITE_LOCK_SHARED
-        )  # from now on its locks are those of this process alone
+        apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)  # so that only this process has its locks
         apsw.VFSFile.xUnlock(self, apsw.SQLITE_LOCK_NONE)
 
     def xClose(self) -> None:
@@ -217,16 +211,12 @@ class _Database(_File, apsw.VFSFile):
         apsw.VFSFile.xClose(self)
 
     def xLock(self, level: int) -> None:
-        if (
-            level == apsw.SQLITE_LOCK_SHARED and not self._vfs.has_power()
-        ):  # a transaction begins so, closing does not
+        if level == apsw.SQLITE_LOCK_SHARED and not self._vfs.has_power():  # this begins a transaction
             error = _no_power(self._name)
             raise _told(apsw.SQLITE_IOERR_LOCK, error) from error
         for file in self._sharing.files:
             if not file._vfs.has_power():
-                apsw.VFSFile.xUnlock(
-                    file, apsw.SQLITE_LOCK_NONE
-                )  # of a process that ended without closing it
+                apsw.VFSFile.xUnlock(file, apsw.SQLITE_LOCK_NONE)  # its process did not close it
         apsw.VFSFile.xLock(self, level)
 
     def xUnlock(self, level: int) -> None:
@@ -237,7 +227,7 @@ class _Database(_File, apsw.VFSFile):
 
 
 class _Sharing:
-    """An empty file of the machine, and those who lock it in place of one on a simulated disk."""
+    """An empty real file that is locked in place of one on a simulated disk, and its connections."""
 
     def __init__(self) -> None:
         file, self.path = tempfile.mkstemp(prefix="rpcfw-sqlite-")
@@ -246,13 +236,13 @@ class _Sharing:
         weakref.finalize(self, os.unlink, self.path)
 
     def power_lost(self) -> None:
-        """Keep the connections for a while: where the code of a host is dropped they cannot be closed."""
+        """Keep the connections, since they cannot be closed while the objects of a host are discarded."""
         _left.extend(self._connections())
 
     def close(self) -> None:
-        """Close all connections. SQLite holds their files, which lead to all of the simulation."""
+        """Close all connections. SQLite keeps their files, which refer to the whole simulation."""
         for connection in self._connections():
-            with contextlib.suppress(apsw.Error):  # SQLite finds that its disk is gone
+            with contextlib.suppress(apsw.Error):  # SQLite notices that the disk has no power
                 connection.close(True)
 
     def _connections(self) -> list[apsw.Connection]:
@@ -265,7 +255,7 @@ def _no_power(name: str) -> OSError:
 
 
 def _told(code: int, error: OSError) -> Exception:
-    """An error of the disk as SQLite knows it."""
+    """Convert an error of the disk to one of SQLite."""
     told = apsw.exception_for(apsw.SQLITE_FULL if error.errno == errno.ENOSPC else code)
     told.args = (f"{error.strerror}: {error.filename}",)
     return told

@@ -1,7 +1,6 @@
-"""TCP as the system of one simulated host does it: which connections and listeners it has, and what answers a stray
-segment.
+"""TcpStack: the connections and listeners of one simulated host, and its answers to segments without a connection.
 
-It knows no protocol and no process; those get a `TcpSocket` to read and write.
+The layers above read and write through a `TcpSocket`.
 """
 
 from __future__ import annotations
@@ -11,10 +10,11 @@ from collections.abc import Callable
 
 from rpcfw.testing.medium import Medium, NetHost, Parcel
 from rpcfw.testing.ports import Ports
-from rpcfw.testing.tcp import Address, Segment, TcpSocket
+from rpcfw.testing.segment import Segment
+from rpcfw.testing.tcp import Address, TcpSocket
 
 Accept = Callable[[TcpSocket], None]
-"""Takes a connection that a client has opened."""
+"""Accepts a connection that a client has opened."""
 LOOPBACK_ADDRESS = "127.0.0.1"
 
 
@@ -22,7 +22,7 @@ class TcpStack:
     """The TCP of one host."""
 
     def __init__(self, medium: Medium, host: NetHost, stacks: dict[str, TcpStack]) -> None:
-        """Args: stacks: those of all hosts by name, where the segments arrive."""
+        """Args: stacks: those of all hosts by name, to which segments are delivered."""
         self.ports: Ports[Accept] = Ports()
         self.sockets: dict[tuple[Address, Address], TcpSocket] = {}
         self._medium = medium
@@ -30,7 +30,7 @@ class TcpStack:
         self._stacks = stacks
 
     def dial(self, remote: Address, local_port: int = 0) -> TcpSocket:
-        """Begin to connect. Raises OSError when the host is down or has no port left."""
+        """Begin to connect. Raises OSError if the host is down or has no free port."""
         if not self._host.alive:
             raise OSError(errno.ENETDOWN, f"the simulated host {self._host.name!r} is down")
         address = source_address(self._host, remote[0])
@@ -44,7 +44,7 @@ class TcpStack:
         return socket
 
     def power_off(self) -> list[object]:
-        """Lose every connection and listener; nobody is told. Returns who would have been."""
+        """Lose every connection and listener, without telling anybody. Returns the objects that used them."""
         sockets = list(self.sockets.values())
         told: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
         for socket in sockets:
@@ -74,16 +74,16 @@ class TcpStack:
 
     def _refuse(self, segment: Segment, local: Address, remote: Address) -> None:
         answer = Segment(segment.ack, segment.end, rst=True)
-        _Wire(self, local, remote).send(answer, "RST")
+        _SegmentPath(self, local, remote).send(answer, "RST")
 
     def _make(self, local: Address, remote: Address, *, dials: bool) -> TcpSocket:
-        wire = _Wire(self, local, remote)
+        wire = _SegmentPath(self, local, remote)
         socket = self.sockets[local, remote] = TcpSocket(wire, local, remote, dials=dials)
         return socket
 
 
-class _Wire:
-    """The way of one connection's segments to its peer, in order unless they are lost."""
+class _SegmentPath:
+    """Sends the segments of one connection to its peer, in order unless they are lost."""
 
     def __init__(self, stack: TcpStack, local: Address, remote: Address) -> None:
         self.medium = stack._medium
@@ -119,5 +119,5 @@ class _Wire:
 
 
 def source_address(host: NetHost, target: str) -> str:
-    """Which of its addresses a host uses towards a target."""
+    """The address that a host uses towards a target."""
     return LOOPBACK_ADDRESS if target.startswith("127.") else host.address

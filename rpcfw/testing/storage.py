@@ -1,6 +1,7 @@
-"""The twin of `rpcfw.storage.FileStorage` on a simulated disk: the same steps, each of which takes simulated time.
+"""SimStorage: `rpcfw.storage.FileStorage` on a simulated disk, with the same steps.
 
-So a crash falls between any two of them, above all between a write and the end of its sync.
+Each step takes simulated time, so that a crash may come between any two of them, such as between a write and the end of
+its sync.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ T = TypeVar("T")
 class SimStorage(SteppedStorage):
     """A `rpcfw.storage.Storage` on a simulated disk, such as ``SimStorage(host.disk)`` in a host's main.
 
-    How long its operations take, and how they fail, is said by `Disk.conditions`.
+    `Disk.conditions` has the latencies and failures of its operations.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -27,7 +28,7 @@ class SimStorage(SteppedStorage):
         self._waiting: deque[tuple[Steps[Any], asyncio.Future[Any]]] = deque()
 
     async def _in_time(self, steps: Steps[T]) -> T:
-        """As a thread would: one operation after the other, each to its end even if nobody waits for it any more."""
+        """Run operations like a thread: one after the other, and to the end even if their caller was cancelled."""
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((steps, done))
         if len(self._waiting) == 1:
@@ -35,7 +36,7 @@ class SimStorage(SteppedStorage):
         return await done
 
     def _go_on(self) -> None:
-        """Take the next step of the first operation, and the one after it when that has taken its time."""
+        """Run the next step of the first operation, and schedule the one after it."""
         while self._waiting:
             steps, done = self._waiting[0]
             try:

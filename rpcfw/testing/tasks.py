@@ -1,7 +1,7 @@
-"""Tasks and futures that hash alike in every run, and what can be said of a task that waits.
+"""Tasks and futures whose hashes are the same in every run.
 
-asyncio keeps tasks in sets, and so do services; a plain task hashes by its address, so that a set of them would
-iterate differently in each process. What asyncio.gather returns is asyncio's own, and stays so.
+asyncio and services keep tasks in sets. A plain task hashes by its address, so a set of them would iterate differently
+in each process. What asyncio.gather returns is a future of asyncio's own.
 """
 
 from __future__ import annotations
@@ -10,22 +10,19 @@ import asyncio
 import contextvars
 import weakref
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator
-from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-from rpcfw.testing.clock import SimHost, current_host, host_of
-
-if TYPE_CHECKING:
-    from rpcfw.testing.loop import SimLoop
+from rpcfw.dispatcher.tasks import HandlerTask
+from rpcfw.testing.clock import SimHost, context_on, current_host, host_of
+from rpcfw.testing.virtual import VirtualLoop
 
 T = TypeVar("T")
-_SHOWN_FRAMES = 4
 _FEW_GENERATORS = 100
-"""Generators that may have died unnoticed before the others are counted."""
+"""Number of generators that may be garbage before the list is cleaned."""
 
 
 class SimFuture(asyncio.Future[T]):
-    """A future whose hash its loop gives out, when it is first asked for."""
+    """A future that gets its hash from the loop when it is first needed."""
 
     __slots__ = ("_hash",)
     _hash: int
@@ -34,13 +31,13 @@ class SimFuture(asyncio.Future[T]):
         try:
             return self._hash
         except AttributeError:
-            loop: SimLoop = self.get_loop()  # type: ignore[assignment]  # made by this loop only
+            loop: VirtualLoop = self.get_loop()  # type: ignore[assignment]  # made by this loop only
             self._hash = loop.next_hash()
             return self._hash
 
 
 class SimTask(asyncio.Task[T]):
-    """A task whose hash, and name unless it is given one, its loop gives out; it knows its host.
+    """A task that gets its hash and default name from the loop, and knows its host.
 
     `number` counts the tasks of a loop, in the order they were made.
     """
@@ -49,7 +46,7 @@ class SimTask(asyncio.Task[T]):
         self,
         coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
         *,
-        loop: SimLoop,
+        loop: VirtualLoop,
         name: object = None,
         context: contextvars.Context | None = None,
         **options: Any,
@@ -64,10 +61,17 @@ class SimTask(asyncio.Task[T]):
         return self._hash
 
 
-class GeneratorsInOrder:
-    """The asynchronous generators that still live, in the order they were first iterated, each with its host.
+class SimHandlerTask(HandlerTask[T], SimTask[T]):
+    """A handler's task that does not start at once."""
 
-    Those of a host that has crashed are left out: nobody may run them on.
+    def _context_to_wait_in(self) -> contextvars.Context:
+        return context_on(self.host)  # a host that stands still begins with nothing
+
+
+class GeneratorsInOrder:
+    """The living asynchronous generators with their hosts, in the order they were first iterated.
+
+    Those of crashed hosts are left out, since their code may not run.
     """
 
     def __init__(self) -> None:
@@ -75,25 +79,25 @@ class GeneratorsInOrder:
         self._swept = 0
 
     def add(self, generator: AsyncGenerator[Any, Any]) -> None:
-        """Keep it, for as long as it lives, as one of the current host."""
+        """Add a generator of the current host, by a weak reference."""
         if len(self._kept) > 2 * self._swept + _FEW_GENERATORS:
             self._kept = {number: entry for number, entry in self._kept.items() if entry[0]() is not None}
             self._swept = len(self._kept)
-        self.discard(generator)  # one that had this number before has died, and its place is not this one's
+        self.discard(generator)  # an earlier one with the same id is dead
         host = current_host()
         self._kept[id(generator)] = weakref.ref(generator), None if host is None else weakref.ref(host)
 
     def discard(self, generator: AsyncGenerator[Any, Any]) -> None:
-        """Forget it."""
+        """Remove a generator."""
         self._kept.pop(id(generator), None)
 
     def take(self, generator: AsyncGenerator[Any, Any]) -> tuple[bool, SimHost | None]:
-        """Forget one that is being finalized: whether it may still be run, and whose it is."""
+        """Remove a generator that is being finalized. Returns whether its code may still run, and its host."""
         _, host = self._kept.pop(id(generator), (None, None))
         return _may_run(host), None if host is None else host()
 
     def clear(self) -> None:
-        """Forget all."""
+        """Remove all."""
         self._kept.clear()
 
     def __len__(self) -> int:
@@ -105,36 +109,8 @@ class GeneratorsInOrder:
 
 
 def _may_run(host: weakref.ref[SimHost] | None) -> bool:
-    """Whether its code may: outside of hosts, or on one that has not crashed, let alone been forgotten since."""
+    """Whether code of this host may run: it has not crashed, and still exists. None stands for no host."""
     if host is None:
         return True
     known = host()
     return known is not None and not known.dead
-
-
-def in_order(tasks: set[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
-    """Tasks in the order they were made; those that bypassed the loop come last, by name."""
-    return sorted(tasks, key=lambda task: (getattr(task, "number", float("inf")), task.get_name()))
-
-
-def waiting(task: asyncio.Task[Any]) -> str:
-    """One line on a task: its name, its host, and what it waits for, outermost call first."""
-    host = getattr(task, "host", None)
-    on = "" if host is None else f" on {host.name}"
-    steps: list[str] = []
-    awaited: object = task.get_coro()
-    while awaited is not None:
-        frame = _first(awaited, "cr_frame", "gi_frame", "ag_frame")
-        if frame is None:
-            break
-        steps.append(
-            f"{frame.f_code.co_qualname} ({PurePath(frame.f_code.co_filename).name}:{frame.f_lineno})"
-        )
-        awaited = _first(awaited, "cr_await", "gi_yieldfrom", "ag_await")
-    if len(steps) > _SHOWN_FRAMES:
-        steps = [steps[0], "...", *steps[1 - _SHOWN_FRAMES :]]
-    return f"{task.get_name()}{on}: {' > '.join(steps)}"
-
-
-def _first(awaited: object, *names: str) -> Any:
-    return next((found for name in names if (found := getattr(awaited, name, None)) is not None), None)

@@ -1,6 +1,6 @@
-"""A trace for people: as text with a lane for each host, and as one HTML page that needs nothing else.
+"""Renders a trace as text, with a lane for each host, or as a self-contained HTML page.
 
-Only what the trace still keeps can be shown; both say how much came before. The page's own code is in timeline.html.
+Only events that the trace still keeps are shown, with the number of earlier ones. The page's code is in timeline.html.
 After the message sequence charts of ITU-T Z.120, and ShiViz (Beschastnikh et al., CACM 59(8), 2016).
 """
 
@@ -13,6 +13,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from rpcfw.testing.trace import LOST, RECEIVE, SEND, Detail, Event, Trace
 
+__all__ = ["Arrow", "arrows_of", "as_html", "as_text", "hosts_of"]
+
 FAULTS = frozenset(
     {"crash", "cut", "disk", "drift", "fault", "kill", "lossy", "one_way", "overflow", "partition", "pause"}
     | {"rot", "slow", "stop", "violation"}
@@ -21,9 +23,9 @@ FAULTS = frozenset(
 CURES = frozenset({"heal", "restart", "restore", "resume", "start"})
 """Kinds of event that are drawn as the end of a fault."""
 DOWN: Mapping[str, str] = {"crash": "down", "cut": "down", "kill": "down", "stop": "down", "pause": "paused"}
-"""After which kinds a host does nothing for a while, and how that is drawn."""
+"""Kinds of event after which a host is inactive, and how that is drawn."""
 UP = frozenset({"restart", "restore", "resume", "start"})
-"""After which kinds it goes on. Not "heal": that ends a fault, maybe one of several."""
+"""Kinds of event after which it is active again. "heal" is not one of them, since other faults may remain."""
 
 Fate: TypeAlias = Literal["ok", "lost", "open"]
 
@@ -34,7 +36,7 @@ _TIME_COLUMNS = 16
 
 
 class Arrow(NamedTuple):
-    """A message's way between two rows; -1 for a row that is not kept, or that never came."""
+    """A message from one row to another; -1 for a row that is not kept or does not exist."""
 
     sent: int
     ended: int
@@ -44,12 +46,12 @@ class Arrow(NamedTuple):
 
     @property
     def first(self) -> int:
-        """The row where it begins to be seen."""
+        """The first row in which it is visible."""
         return self.sent if self.sent >= 0 else self.ended
 
 
 def arrows_of(events: Sequence[Event]) -> list[Arrow]:
-    """The ways of all messages, by the row where they begin. One that was sent twice has two ways."""
+    """All messages, by their first row. One that arrived twice is listed twice."""
     sent: dict[Detail, int] = {}
     ended: set[Detail] = set()
     arrows: list[Arrow] = []
@@ -71,7 +73,7 @@ def arrows_of(events: Sequence[Event]) -> list[Arrow]:
 
 
 def hosts_of(events: Iterable[Event]) -> list[str]:
-    """Every host that takes part, by its first appearance."""
+    """All hosts, by their first event."""
     hosts: dict[str, None] = {}
     for event in events:
         names = [event.host, str(event.details["peer"])] if _is_message(event) else [event.host]
@@ -79,11 +81,15 @@ def hosts_of(events: Iterable[Event]) -> list[str]:
     return list(hosts)
 
 
+FAILURE_LINES = 200
+"""Number of last events that are shown for a failed run."""
+
+
 def as_text(trace: Trace, *, last: int | None = None) -> str:
     """A line for each event, the latest `last` or all that are kept: time, a lane for each host, what happened.
 
-    A filled arrow head arrives, a hollow one sets out, a cross is where a message is lost; a dotted lane belongs to a
-    host that is down or paused.
+    A filled arrow head is the arrival of a message, a hollow one its sending, a cross its loss. A dotted lane means
+    that the host is down or paused.
     """
     events = list(trace)
     hosts = hosts_of(events)
@@ -111,10 +117,9 @@ def as_text(trace: Trace, *, last: int | None = None) -> str:
 
 
 def as_html(trace: Trace, *, title: str = "Timeline") -> str:
-    """One page without any outside resource: time runs down, hosts are lanes, messages arrows, faults marks.
+    """An HTML page without external resources: hosts are lanes, messages arrows, faults marks.
 
-    It zooms, finds, and tells the details of what the pointer is on. Equal traces give equal pages. An event takes some
-    100 bytes of it.
+    It has zoom, search and details on hover. Equal traces give equal pages. Each event takes about 100 bytes.
     """
     events = list(trace)
     hosts = hosts_of(events)
@@ -148,7 +153,7 @@ def _page() -> str:
 
 
 def _inert(data: object) -> str:
-    """JSON in ASCII that no HTML parser takes for markup. JSON has no word for nan or infinity: those become text."""
+    """ASCII JSON that is safe inside HTML. NaN and infinity, which JSON does not have, become text."""
     try:
         text = json.dumps(data, separators=(",", ":"), allow_nan=False)
     except ValueError:

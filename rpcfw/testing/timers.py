@@ -1,6 +1,6 @@
-"""What is due when, in true time, set by clocks that run each at its own rate.
+"""Timers: a heap of timers by true time, which are set by hosts whose clocks run at different rates.
 
-A heap, and nothing of turns or tasks. Entries are compared as tuples, in C; equal times keep their order.
+Timers with equal times keep their order.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Any
 from rpcfw.testing.clock import SimHost, true_time_of
 
 _FEW_CANCELLED = 100
-"""Cancelled timers that may lie about, as long as they are fewer than the others."""
+"""Number of cancelled timers that may stay in the heap."""
 
 
 class SimHandle(asyncio.Handle):
-    """asyncio's, made without asking its loop whether it debugs, in which case the loop makes another one."""
+    """asyncio's handle, made without a check for debug mode, where the loop makes another one."""
 
     __slots__ = ()
 
@@ -42,7 +42,7 @@ class SimHandle(asyncio.Handle):
 
 
 class SimTimer(asyncio.TimerHandle):
-    """A timer; `clock` is the host that set it, in its own time, or None for true time."""
+    """A timer. `clock` is the host whose time it uses; None for true time."""
 
     __slots__ = ("clock",)
     clock: SimHost | None
@@ -72,15 +72,15 @@ class Timers:
         self._next = itertools.count().__next__
 
     def set(self, timer: SimTimer) -> None:
-        """Take one in. Raises ValueError for a time that is no number."""
+        """Add a timer. Raises ValueError if its time is NaN."""
         due = timer._when if timer.clock is None else _due(timer)
         if math.isnan(due):
             raise ValueError("a timer set for nan would never fire; give a number of seconds")
         heapq.heappush(self.heap, (due, self._next(), timer))
-        timer._scheduled = True  # so that the loop is told when it is cancelled
+        timer._scheduled = True  # so that the loop is told of a cancellation
 
     def next_due(self) -> float:
-        """The true time of the next one that is not cancelled; infinite when there is none."""
+        """The true time of the next timer that is not cancelled; infinite without any."""
         heap = self.heap
         while heap and heap[0][2]._cancelled:
             heapq.heappop(heap)[2]._scheduled = False
@@ -88,7 +88,7 @@ class Timers:
         return heap[0][0] if heap else math.inf
 
     def move_due(self, now: float, ready: deque[asyncio.Handle]) -> None:
-        """Append those that are due to what is ready."""
+        """Move due timers to the ready queue."""
         heap = self.heap
         while heap and heap[0][0] <= now:
             timer = heapq.heappop(heap)[2]
@@ -99,24 +99,24 @@ class Timers:
                 ready.append(timer)
 
     def cancelled(self) -> None:
-        """One of them was cancelled; now and then those that were are dropped."""
+        """Count a cancelled timer, and remove the cancelled ones when there are many."""
         self._cancelled += 1
         if self._cancelled > _FEW_CANCELLED and 2 * self._cancelled > len(self.heap):
             self._keep(lambda timer: not timer._cancelled)
 
     def clock_changed(self, host: SimHost) -> None:
-        """Set a host's timers anew, for its clock runs otherwise from now on."""
+        """Reschedule a host's timers after a change of its clock."""
         self.heap = [
             (_due(timer) if timer.clock is host else due, number, timer) for due, number, timer in self.heap
         ]
         heapq.heapify(self.heap)
 
     def drop(self, host: SimHost) -> None:
-        """Forget what a host has set."""
+        """Cancel a host's timers."""
         self._keep(lambda timer: not timer._cancelled and timer.clock is not host)
 
     def take(self, host: SimHost) -> list[SimTimer]:
-        """Forget what a host has set, and return it as it is."""
+        """Remove and return a host's timers."""
         taken = [timer for _, _, timer in self.heap if timer.clock is host and not timer._cancelled]
         for timer in taken:
             timer._scheduled = False
@@ -125,15 +125,15 @@ class Timers:
         return taken
 
     def clear(self) -> None:
-        """Forget all."""
+        """Remove all."""
         self._keep(lambda timer: False)
 
     def __len__(self) -> int:
-        """How many are set and not cancelled."""
+        """Number of timers that are not cancelled."""
         return len(self.heap) - self._cancelled
 
     def of_hosts(self) -> int:
-        """How many of them were set by hosts."""
+        """Number of these that were set by hosts."""
         return sum(not timer._cancelled and timer.clock is not None for _, _, timer in self.heap)
 
     def _keep(self, wanted: Callable[[SimTimer], bool]) -> None:

@@ -1,7 +1,7 @@
-"""What happened in a simulated run, event by event, and one digest that says whether two runs were the same.
+"""Trace: the events of a simulated run, and a digest that tells whether two runs were equal.
 
-The digest covers every event; memory holds only the latest ones. Nothing here knows a loop or a network: whoever sees
-something happen records it. After the trace hashes of FoundationDB's simulation (Zhou et al., SIGMOD 2021, section 4).
+The digest covers every event; only the latest ones are kept in memory. Loop, network and hosts record the events. After
+the trace hashes of FoundationDB's simulation (Zhou et al., SIGMOD 2021, section 4).
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ import msgspec
 Detail: TypeAlias = str | int | float | bool | None
 
 KEPT_EVENTS = 100_000
-"""How many events stay in memory unless the trace is told otherwise: some 60 MB."""
+"""Default number of events in memory, about 60 MB."""
 SEND = "send"
-"""`host` let a message go; `message` is its id and `peer` the host it goes to."""
+"""`host` has sent a message; `message` is its id and `peer` the receiver."""
 RECEIVE = "receive"
-"""A message reached `host`; `peer` is the host that sent it."""
+"""A message has reached `host`; `peer` is the sender."""
 LOST = "lost"
-"""A message will not arrive; `host` sent it and `peer` waits in vain."""
+"""A message was lost; `host` is the sender and `peer` the receiver."""
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 _NOTHING: Mapping[str, Detail] = MappingProxyType({})
 _UNHASHED = 64
-"""So many events are taken into the digest at once."""
+"""Number of events that are added to the digest at once."""
 
 
 class Event(NamedTuple):
-    """One thing that happened. `str(event)` is a line for people.
+    """One event. `str(event)` is a readable line.
 
     Attributes:
-        number: counts from 0 over the whole run.
-        time_s: true time, which no host's drift touches.
+        number: counted from 0 over the whole run.
+        time_s: true time, without the drift of hosts.
         kind: one word: `SEND`, `RECEIVE`, `LOST`, a fault's name, or the recorder's own.
-        host: where; "" for what concerns the whole network, such as a partition.
-        text: what happened, for people.
+        host: the host; "" for events of the whole network, such as a partition.
+        text: a description.
         details: further facts.
     """
 
@@ -58,13 +58,13 @@ class Event(NamedTuple):
 
 
 _Fields: TypeAlias = tuple[int, float, str, str, str, Mapping[str, Detail]]
-"""Those of an event, which is made of them when somebody looks."""
+"""The fields of an event, which is created when it is read."""
 _Message: TypeAlias = tuple[int, float, str, str, str, int, str]
-"""The same for a message of the network, whose details are two: the message and the peer."""
+"""The same for a message of the network, with the two details message and peer."""
 
 
 class Trace:
-    """Records events. Use it from the loop's thread only.
+    """Records events. Not thread-safe.
 
     Two runs that record the same events at the same times in the same order have the same digest, in whatever process
     and with whatever PYTHONHASHSEED. Addresses in texts (`<Task at 0x7f...>`) are replaced, as they differ from run to
@@ -72,7 +72,7 @@ class Trace:
     """
 
     def __init__(self, now: Callable[[], float], *, keep: int = KEPT_EVENTS) -> None:
-        """Stamp events with `now()`, true time in seconds, and keep the latest `keep` of them in memory."""
+        """Use `now()`, true time in seconds, for events, and keep the latest `keep` events in memory."""
         if keep < 0:
             raise ValueError(f"keep={keep} is negative: say how many events to keep, 0 for the digest alone")
         self._now = now
@@ -81,10 +81,10 @@ class Trace:
         self._unhashed: list[_Fields | _Message] = []
         self._messages = 0
         self.recorded = 0
-        """How many events there were, those no longer kept included."""
+        """Total number of events."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
-        """Add an event. Raises TypeError for a detail whose text could differ between two equal runs."""
+        """Add an event. Raises TypeError for a detail whose text may differ between equal runs."""
         if " at 0x" in text:
             text = _ADDRESS.sub(" at 0x", text)
         for name, value in details.items():
@@ -106,7 +106,7 @@ class Trace:
             self._take_in()
 
     def carried(self, kind: str, host: str, text: str, message: int, peer: str) -> None:
-        """As ``record(kind, host, text, message=message, peer=peer)``, for the many events of a network."""
+        """Like ``record(kind, host, text, message=message, peer=peer)``, but faster."""
         event = (self.recorded, self._now(), kind, host, text, message, peer)
         self._kept.append(event)
         self._unhashed.append(event)
@@ -115,7 +115,7 @@ class Trace:
             self._take_in()
 
     def _take_in(self) -> None:
-        """Bring the digest up to date. It covers every part of each event, encoded so that they can be told apart."""
+        """Add pending events to the digest. It covers every field, in an unambiguous encoding."""
         facts = [
             event if len(event) == 7 else (*event[:5], sorted(event[5].items())) for event in self._unhashed
         ]
@@ -127,42 +127,42 @@ class Trace:
         self._unhashed.clear()
 
     def send(self, source: str, target: str, text: str = "", **details: Detail) -> int:
-        """Record that a message leaves `source` for `target`; returns its id, to be received or lost by."""
+        """Record that a message leaves `source` for `target`. Returns its id for `received` and `lost`."""
         message = self._messages
         self._messages += 1
         self.record(SEND, source, text, message=message, peer=target, **details)
         return message
 
     def receive(self, message: int, source: str, target: str, text: str = "", **details: Detail) -> None:
-        """Record that a message reached `target`. One that arrives twice is received twice."""
+        """Record that a message has reached `target`. May be called twice for a message."""
         self.record(RECEIVE, target, text, message=message, peer=source, **details)
 
     def lose(self, message: int, source: str, target: str, text: str = "", **details: Detail) -> None:
-        """Record that a message, or one try to carry it, is lost; `text` says why."""
+        """Record that a message, or one transmission of it, was lost; `text` says why."""
         self.record(LOST, source, text, message=message, peer=target, **details)
 
     def digest(self) -> str:
-        """SHA-256 over every event so far, in hexadecimal. Recording may go on afterwards."""
+        """SHA-256 over all events so far, in hexadecimal. More events may follow."""
         self._take_in()
         return self._hash.hexdigest()
 
     @property
     def lines(self) -> list[str]:
-        """The events that are kept, oldest first, one readable line each."""
+        """The kept events, oldest first, one readable line each."""
         return [str(event) for event in self]
 
     @property
     def dropped(self) -> int:
-        """How many of the oldest events are no longer kept."""
+        """Number of earlier events that are not kept."""
         return self.recorded - len(self._kept)
 
     def __iter__(self) -> Iterator[Event]:
-        """The events that are kept, oldest first."""
+        """The kept events, oldest first."""
         return map(_event, self._kept)
 
 
 def _encode_any(facts: object) -> bytes:
-    """The same for an event that may have a number of more than 64 bits, or half a character."""
+    """The same for events with numbers of more than 64 bits or with lone surrogates."""
     try:
         return _encode(facts)
     except (OverflowError, UnicodeEncodeError):

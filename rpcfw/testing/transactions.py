@@ -1,6 +1,6 @@
-"""Transactions of list appends and reads: how an operation of a history says its steps, and how a person reads them.
+"""Transactions of list appends and reads: how they are written in a history, and how they are shown.
 
-What the transactions of a history make of each other is for `list_append.py`.
+`list_append` checks them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Step = tuple[str, Key, Any]
 
 
 def read_steps(operation: Operation) -> list[Step]:
-    """The steps that are known: of an ok transaction all, of others the appends."""
+    """The known steps: all of an ok transaction, only the appends of others."""
     if operation.op == "append" and len(operation.args) == 1:
         return [("append", freeze(operation.key), freeze(operation.args[0]))]
     if operation.op == "read" and not operation.args:

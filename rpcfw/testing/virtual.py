@@ -1,6 +1,6 @@
-"""Virtual time and the turns of a loop: what runs next, when, and in which order.
+"""VirtualLoop: the part of `SimLoop` that has virtual time, and decides what runs next.
 
-Hosts are clocks here, and owners of what is held back; tasks, futures and the network belong to `SimLoop`. After
+Tasks, futures and the network are in `SimLoop`. After
 trio's MockClock with autojump.
 """
 
@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import contextvars
 import gc
+import itertools
 import math
 import random
 import threading
@@ -21,31 +22,34 @@ from rpcfw.crash_points import HOST
 from rpcfw.testing.clock import START_S, SimHost, current_host, host_of
 from rpcfw.testing.discarding import discard
 from rpcfw.testing.guard import guarded
-from rpcfw.testing.refusals import Unsimulated
-from rpcfw.testing.tasks import in_order, waiting
+from rpcfw.testing.refusals import RealIOError
 from rpcfw.testing.timers import SimHandle, SimTimer, Timers
+from rpcfw.testing.waiting import in_order, waiting
 
 Ts = TypeVarTuple("Ts")
 
 _RESTLESS_TURNS = 1_000_000
-"""So many turns without having to wait for anything are a busy wait that would never end."""
+"""Number of consecutive turns without a wait that count as an endless busy wait."""
 _BUSY_TURNS, _BUSY_S = 1_000, 0.001
-"""So many of them take so long, as what is waited for may need time. That ends no timeout of a second."""
+"""After this number of such turns, this time passes, in case the code waits for time to pass."""
 _COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
-"""After how many turns which generation of garbage is collected; see `steady_garbage`."""
+"""Numbers of turns between garbage collections, with the generation; see `steady_garbage`."""
 
 
-class Stuck(RuntimeError):
-    """Nothing will ever happen again, or nothing new; the message lists what each task waits for."""
+class DeadlockError(RuntimeError):
+    """All tasks wait for ever, or one is in a busy wait. The message lists what each task waits for."""
+
+
+Stuck = DeadlockError  # the older name
 
 
 @contextlib.contextmanager
 def steady_garbage() -> Iterator[None]:
-    """Keep Python from collecting garbage when it likes: the loop does, after fixed numbers of turns.
+    """Collect garbage only after fixed numbers of turns of the loop, so that runs are reproducible.
 
-    Finalizers schedule callbacks, and when Python collects by itself depends on all that the process did before. What
-    was there before is left alone meanwhile, which makes the collections at each crash quick. Who runs a loop more than
-    once should stand in this context all the while.
+    Finalizers schedule callbacks, and the time of Python's own collections depends on earlier work of the process.
+    Older objects are excluded, which makes the collection at each crash quick. Code that runs a loop several times
+    should keep this context open.
     """
     enabled = gc.isenabled()
     frozen = enabled and not gc.get_freeze_count()
@@ -62,10 +66,10 @@ def steady_garbage() -> Iterator[None]:
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """The time and the turns of `SimLoop`, which says what its arguments mean."""
+    """The base of `SimLoop`, which documents the arguments."""
 
     is_simulated = True
-    """What asks the running loop for this, such as a watchdog, lets its threads be."""
+    """Code such as the watchdog checks this, and starts no threads."""
     _ready: deque[asyncio.Handle]
     _stopping: bool
     _closed: bool
@@ -79,31 +83,38 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self, seed: int = 0, *, permute: bool = False, limit_s: float | None = None) -> None:
         self.seed = seed
         self.turns = 0
-        """How often the loop has turned."""
+        """Number of turns so far."""
         self._now = START_S
         self._limit_s = math.inf if limit_s is None else limit_s
         self._ends_at = START_S + self._limit_s
-        self._rested_at = 0  # the turn in which there was nothing to do but to wait
+        self._rested_at = 0  # the last turn with a wait
         self._timers = Timers()
         self._held: dict[SimHost, list[asyncio.Handle]] = {}
         self._buried = False
-        self._late: list[asyncio.Handle] = []  # what has become ready on dead hosts, or was so when they died
+        self._late: list[asyncio.Handle] = []  # handles of crashed hosts
         self._rngs = 0
         self._order = self.rng("order") if permute else None
+        self.next_task = itertools.count(1).__next__
+        """A number for a task."""
+        hashes = self.rng("hashes")
+        self.next_hash: Callable[[], int] = (
+            (lambda: hashes.getrandbits(60)) if permute else itertools.count(1).__next__
+        )
+        """A hash for a task or future."""
         super().__init__()
 
     def rng(self, name: str) -> random.Random:
-        """A source of chance of its own, the same for one seed and name in every process."""
+        """A new random generator, which depends only on the seed and the name."""
         return random.Random(f"{self.seed}/{name}")
 
     def new_rng(self) -> random.Random:
-        """One more source of chance, for whoever asks first, second and so on; rpcfw's clients ask here for theirs."""
+        """A new random generator, which depends on the number of earlier calls. rpcfw's clients use it."""
         self._rngs += 1
         return self.rng(f"asked for {self._rngs}")
 
     @contextlib.contextmanager
     def in_order(self) -> Iterator[None]:
-        """Let what is ready run in asyncio's own order meanwhile, for code that relies on more than is promised."""
+        """Run ready callbacks in asyncio's own order within the block, for code that relies on it."""
         order, self._order = self._order, None
         try:
             yield
@@ -123,7 +134,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._now if host is None else host.local(self._now)
 
     def global_time(self) -> float:
-        """Seconds of true time, which began at `START_S`."""
+        """True time in seconds, from `START_S` on."""
         return self._now
 
     def call_later(
@@ -133,7 +144,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call after so many seconds on the current host's clock."""
+        """Call after `delay` seconds on the current host's clock."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
@@ -157,7 +168,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call at a true time, in a context without a host unless one is given. Equal times keep their order."""
+        """Call at a true time, by default in a context without a host. Equal times keep their order."""
         if self._closed:
             self._check_closed()
         if context is None:
@@ -173,21 +184,21 @@ class VirtualLoop(asyncio.BaseEventLoop):
     # ------------------------------------------------------------------------------------------------ hosts
 
     def clock_changed(self, host: SimHost) -> None:
-        """A host's clock runs otherwise from now on: what it has set is due at another true time."""
+        """Reschedule a host's timers after a change of its clock."""
         self._timers.clock_changed(host)
 
     def hold(self, host: SimHost) -> None:
-        """Run nothing that belongs to a host until `release`; what becomes ready is kept, in order."""
+        """Run no code of a host until `release`. What becomes ready is kept in order."""
         self._held.setdefault(host, [])
 
     def release(self, host: SimHost) -> None:
-        """Let a host that was held run again, at once what has become ready."""
+        """Run code of a held host again, beginning with what has become ready."""
         self._ready.extend(self._held.pop(host, ()))
 
     def bury(self, host: SimHost) -> list[asyncio.Handle]:
-        """Run nothing that belongs to a host ever again, as after a loss of power. It must be `dead` already.
+        """Never run code of a host again, as after a loss of power. It must be `dead` already.
 
-        Returns what it had set: to drop that may run code of the host.
+        Returns its handles: to release these may run code of the host.
         """
         self._buried = True
         return [*self._held.pop(host, ()), *self._timers.take(host)]
@@ -225,13 +236,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """As call_soon, from this thread only. Raises Unsimulated in another one."""
+        """As call_soon, from this thread only. Raises RealIOError in another one."""
         if self._thread_id not in (None, threading.get_ident()):
-            raise Unsimulated("a thread of its own", "use asyncio.to_thread, which the loop runs in line")
+            raise RealIOError("a thread of its own", "use asyncio.to_thread, which the loop runs in line")
         return self.call_soon(callback, *args, context=context)
 
     def run_forever(self) -> None:
-        """Run until `stop`. What would block or leave the simulation meanwhile raises Unsimulated. Raises Stuck."""
+        """Run until `stop`. Blocking calls and real I/O raise RealIOError. Raises DeadlockError."""
         with steady_garbage(), guarded():
             super().run_forever()
 
@@ -273,30 +284,32 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _jump(self) -> None:
         due = self._timers.next_due()
         if due == math.inf:
-            raise self._stuck("nothing is ready and there is no timer: nothing will ever happen")
+            raise self._deadlock("nothing is ready and there is no timer: nothing will ever happen")
         if due > self._ends_at:
-            raise self._stuck(f"the limit of {self._limit_s:g} s has passed")
+            raise self._deadlock(f"the limit of {self._limit_s:g} s has passed")
         if due > self._now:
             self._now, self._rested_at = due, self.turns
 
     def _go_on(self, turns: int) -> None:
-        """There has been something to do in so many turns on end."""
+        """There was no wait in this number of turns."""
         if turns >= _RESTLESS_TURNS:
-            raise self._stuck(f"there was something to do in {turns} turns on end: something waits busily")
+            raise self._deadlock(
+                f"there was something to do in {turns} turns on end: something is in a busy wait"
+            )
         self._now += _BUSY_S
 
-    def _stuck(self, why: str) -> Stuck:
-        self._rested_at = self.turns  # what is left gets turns and time to end in
+    def _deadlock(self, why: str) -> DeadlockError:
+        self._rested_at = self.turns  # the remaining tasks get turns and time to end
         self._ends_at = self._now + self._limit_s
         lines = [f"{why} ({self._now - START_S:g} s after the start, seed {self.seed})"]
         lines += [f"  {waiting(task)}" for task in self.tasks()]
         lines += [f"  {host.name} is held, {len(kept)} callbacks ready" for host, kept in self._held.items()]
-        return Stuck("\n".join(lines))
+        return DeadlockError("\n".join(lines))
 
     # ------------------------------------------------------------------------------------------------ the end
 
     def close(self) -> None:
-        """Close the loop, which must not be running; what was set or ready is dropped."""
+        """Close the loop, which must not be running. Timers and ready callbacks are dropped."""
         super().close()
         self._timers.clear()
         self._held.clear()
@@ -305,15 +318,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
             discard([], self._late)
 
     def _process_events(self, event_list: object) -> None:
-        """Nothing comes from outside."""
+        """There are no events from outside."""
 
     def _write_to_self(self) -> None:
-        """Nothing sleeps that would have to be woken."""
+        """The loop never sleeps."""
 
 
 def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
-    """Draw an order: what may move goes anywhere, the rest takes the places left, in its own order."""
-    if len(ready) == 2:  # as it is most of the time
+    """Shuffle the callbacks that may move; the others keep their order."""
+    if len(ready) == 2:  # the usual case
         if (_may_move(ready[0]) or _may_move(ready[1])) and rng.getrandbits(1):
             ready.rotate()
         return
@@ -329,5 +342,5 @@ def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
 
 def _may_move(handle: asyncio.Handle) -> bool:
     if type(handle) is SimTimer:
-        return handle.clock is not None  # those of the network stay in order, or its links would not
+        return handle.clock is not None  # timers of the network keep their order, as segments must
     return isinstance(getattr(handle._callback, "__self__", None), asyncio.Task)  # type: ignore[attr-defined]

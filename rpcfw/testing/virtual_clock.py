@@ -1,6 +1,6 @@
-"""A clock for tests that wait: on its loop a sleep of an hour takes no time, and no timeout fires by accident.
+"""VirtualClock: runs tests in virtual time, where a sleep of an hour takes no time, and no timeout fires by accident.
 
-No network and no hosts: what needs these takes a `Simulation`.
+It has no network and no hosts; for these use a `Simulation`.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ T = TypeVar("T")
 
 
 class VirtualClock:
-    """Time that passes only by being waited for.
+    """Time that passes only while the code waits.
 
     Args:
-        seed: of the chance that rpcfw draws on the loop, such as that of retries.
+        seed: of rpcfw's randomness on the loop, such as the jitter of retries.
     """
 
     def __init__(self, seed: int = 0) -> None:
@@ -27,19 +27,19 @@ class VirtualClock:
 
     @property
     def elapsed_s(self) -> float:
-        """Seconds since the clock was made, all of them virtual."""
+        """Virtual seconds since the clock was made."""
         return self.loop.global_time() - START_S
 
     def run(self, main: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine function in this time. May be called again; time goes on from where it was.
+        """Run a coroutine function in virtual time. May be called again, and the time continues.
 
         Raises:
-            Stuck: it waits for what never happens.
+            DeadlockError: it waits for ever.
         """
         with steady_garbage():
             return self.loop.run_until_complete(main())
 
     def close(self) -> None:
-        """End what is left on the loop, and close it."""
+        """Cancel the tasks that are left, and close the loop."""
         if not self.loop.is_closed():
             self.loop.finish()

@@ -1,6 +1,6 @@
 """Streams of bytes on the running loop (tcp, tls, unix, memory) and datagrams beside them.
 
-Nothing here knows of frames. Importing it opens nothing.
+Transports carry bytes and know nothing about frames.
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ from rpcfw.transport.datagram import (
     DatagramReceiverFactory,
     DatagramTransport,
 )
-from rpcfw.transport.descriptors import descriptor_limit, is_among_last
-from rpcfw.transport.failure import broken, unlistenable, unreachable
-from rpcfw.transport.hangup import is_hung_up
+from rpcfw.transport.descriptors import descriptor_limit as descriptor_limit
+from rpcfw.transport.descriptors import is_among_last as is_among_last
+from rpcfw.transport.failure import broken as broken
+from rpcfw.transport.failure import unlistenable, unreachable
+from rpcfw.transport.hangup import is_hung_up as is_hung_up
 from rpcfw.transport.link import Link, Listener, Receiver, ReceiverFactory, Transport
 from rpcfw.transport.memory import MemoryTransport
-from rpcfw.transport.tcp import TcpTransport, without_overlap
+from rpcfw.transport.tcp import TcpTransport
+from rpcfw.transport.tcp import without_overlap as without_overlap
 from rpcfw.transport.tls import TlsTransport
 from rpcfw.transport.unix import UnixTransport
 from rpcfw.transport.vectored import VectoredWrite, vectored_write
@@ -41,21 +44,14 @@ __all__ = [
     "Transport",
     "UnixTransport",
     "VectoredWrite",
-    "broken",
     "default_transports",
-    "descriptor_limit",
-    "is_among_last",
-    "is_hung_up",
     "peer_subject",
     "unlistenable",
     "unreachable",
     "vectored_write",
-    "without_overlap",
 ]
 
 
 def default_transports() -> dict[str, Transport]:
-    """A fresh stream transport for each scheme; two ends that meet over ``mem://`` must share one such
-    dict.
-    """
+    """A new stream transport for each scheme. Both ends of a ``mem://`` link must use the same dict."""
     return {"tcp": TcpTransport(), "tls": TlsTransport(), "unix": UnixTransport(), "mem": MemoryTransport()}

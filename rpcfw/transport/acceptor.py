@@ -1,6 +1,6 @@
-"""Accepts links at one listening socket, and goes on where descriptors run out.
+"""Accepts connections at one listening socket, and copes with a lack of file descriptors.
 
-The loops' own servers do not: asyncio's logs thousands of lines in a second, uvloop's hangs up on clients silently.
+The loops' own servers do not: asyncio's then logs thousands of lines per second, uvloop's silently closes connections.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from rpcfw.transport.link import ReceiverFactory
 logger = logging.getLogger("rpcfw")
 
 _PER_TURN = 64
-"""So many links are accepted before others have their turn."""
+"""The number of links accepted before other callbacks of the loop run."""
 _PAUSE_S = 0.1
-"""How long nothing is accepted once that has failed, mostly for want of descriptors. Clients wait in the backlog."""
+"""The pause after `accept` has failed, mostly for lack of descriptors. Clients wait in the backlog meanwhile."""
 _WARNING_INTERVAL_S = 60.0
 
 
 class Acceptor:
-    """Links for receivers, from a socket that listens and is owned from here on.
+    """Accepts links at a listening socket, and closes the socket at the end.
 
     Args:
         listening: the socket.
-        receiver: makes the receiver of a link.
-        tls: for links with TLS.
-        handshake_timeout_s: how long a client may take for the TLS handshake.
+        receiver: makes the receiver of each link.
+        tls: the context for TLS; None for plain TCP.
+        handshake_timeout_s: the longest time for the TLS handshake of a client.
     """
 
     def __init__(
@@ -54,12 +54,12 @@ class Acceptor:
 
     @property
     def port(self) -> int:
-        """The port it listens at."""
+        """The port it listens on."""
         port: int = self._listening.getsockname()[1]
         return port
 
     def close(self) -> None:
-        """Accept no more; links that exist stay."""
+        """Stop accepting. Existing links stay open."""
         if self._listening.fileno() < 0:
             return
         if self._paused is not None:
@@ -84,7 +84,7 @@ class Acceptor:
                 self._paused = self._loop.call_later(_PAUSE_S, self._resume)
                 return
             scarce = is_among_last(link.fileno())
-            if scarce and self._tls is not None:  # a handshake would hold it for too long
+            if scarce and self._tls is not None:  # a handshake would occupy the descriptor for too long
                 self._warn("refusing clients: this process has hardly any file descriptors left")
                 link.close()
                 continue
@@ -92,7 +92,7 @@ class Acceptor:
             opening = self._loop.create_task(self._open(link))
             self._opening.add(opening)
             opening.add_done_callback(self._opening.discard)
-            if scarce:  # give its receiver the time to refuse it, before the next one needs another
+            if scarce:  # let its receiver refuse it before accepting the next one
                 return
 
     async def _open(self, link: socket.socket) -> None:
@@ -100,7 +100,7 @@ class Acceptor:
             await self._loop.connect_accepted_socket(
                 self._receiver, link, ssl=self._tls, ssl_handshake_timeout=self._handshake_timeout_s
             )
-        except OSError:  # a client that went, or failed its handshake, as the loops' own servers take it
+        except OSError:  # the client has gone or failed its handshake; the loops' own servers ignore that too
             link.close()
 
     def _warn(self, what: str) -> None:
@@ -111,5 +111,5 @@ class Acceptor:
 
 
 def accepts_by_itself(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether only the loop's own server can accept: a simulated network has no sockets, Windows' loop no readers."""
+    """Whether the loop's own server has to accept: a simulated network has no sockets, and Windows' loop no readers."""
     return sys.platform == "win32" or hasattr(loop, "network")

@@ -1,7 +1,6 @@
-"""Datagrams over UDP, for one-way calls and heartbeats: each arrives whole, once, or not at all, and in any
-order.
+"""Datagrams over UDP, for one-way calls and heartbeats. They may be lost or reordered.
 
-No stream, so no `Transport`: a datagram link has no flow control, and its receiver is an
+They are no `Transport`, as that carries streams: a datagram link has no flow control, and its receiver is an
 `asyncio.DatagramProtocol`.
 """
 
@@ -17,29 +16,29 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.failure import connecting, unlistenable
 
 MAX_DATAGRAM_BYTES = 65_507
-"""The longest datagram UDP carries over IPv4 (RFC 768, RFC 791: 65,535 less both headers). On real networks
-1,200 is safe from being cut in pieces."""
+"""The longest datagram of UDP over IPv4 (RFC 768, RFC 791: 65,535 less both headers). On real networks, up to 1,200
+bytes are safe from fragmentation."""
 
 DatagramReceiverFactory = Callable[[], asyncio.DatagramProtocol]
-"""Makes what a datagram link tells of: connection_made, datagram_received(data, address), error_received,
-connection_lost."""
+"""Makes the receiver of a datagram link, which gets connection_made, datagram_received(data, address), error_received
+and connection_lost."""
 
 
 class DatagramTransport:
-    """Links over UDP."""
+    """Sends and receives datagrams over UDP."""
 
     def __init__(self, *, reuse_port: bool = False, connect_timeout_s: float = 3.0) -> None:
-        """Set what every link shares.
+        """Set the options of all links.
 
         Args:
             reuse_port: let several processes listen on one port.
-            connect_timeout_s: seconds for the name lookup; UDP itself connects to nobody.
+            connect_timeout_s: timeout of the name lookup; UDP itself does not connect.
         """
         self._reuse_port = reuse_port
         self._connect_timeout_s = connect_timeout_s
 
     async def connect(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramLink:
-        """Make a link to one peer. Succeeds also when nobody listens: error_received may tell later.
+        """Make a link to one peer. It succeeds even if nobody listens; error_received may be called later.
 
         Raises:
             RpcError: UNAVAILABLE, the host name cannot be looked up.
@@ -52,14 +51,14 @@ class DatagramTransport:
         return DatagramLink(endpoint, transport)
 
     async def listen(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramListener:
-        """Receive from anybody. Raises OSError that names the address and the mend."""
+        """Receive datagrams from anybody. Raises OSError that names the address and the fix."""
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_datagram_endpoint(
                 receiver, local_addr=(endpoint.host, endpoint.port), reuse_port=self._reuse_port or None
             )
         except (OSError, UnicodeError) as error:
-            wrapped = error.__cause__  # uvloop puts an error without a number around the system's
+            wrapped = error.__cause__  # uvloop wraps the system's error in one without an errno
             raise unlistenable(endpoint, wrapped if isinstance(wrapped, OSError) else error) from error
         port = transport.get_extra_info("sockname")[1]
         return DatagramListener(dataclasses.replace(endpoint, port=port), transport)
@@ -73,16 +72,16 @@ class DatagramLink:
         self._transport = transport
 
     def send(self, data: bytes | bytearray | memoryview) -> None:
-        """Send one datagram; never waits. Raises RpcError when it is too long."""
+        """Send a datagram without waiting. Raises RpcError when it is too long."""
         _check_size(data, self.endpoint)
         self._transport.sendto(data)
 
     def close(self) -> None:
-        """Send what is queued, then connection_lost."""
+        """Send queued datagrams, then close; connection_lost follows."""
         self._transport.close()
 
     def is_closing(self) -> bool:
-        """True from `close` on."""
+        """Whether `close` was called."""
         return self._transport.is_closing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
@@ -91,7 +90,7 @@ class DatagramLink:
 
 
 class DatagramListener:
-    """An address that receives from anybody, and answers."""
+    """Receives datagrams from anybody, and can answer them."""
 
     def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
         """Args: endpoint: with the actual port."""
@@ -99,18 +98,16 @@ class DatagramListener:
         self._transport = transport
 
     def sendto(self, data: bytes | bytearray | memoryview, address: tuple[Any, ...]) -> None:
-        """Send one datagram to an address that datagram_received told. Raises RpcError when it is too
-        long.
-        """
+        """Send a datagram to an address from datagram_received. Raises RpcError when it is too long."""
         _check_size(data, self.endpoint)
         self._transport.sendto(data, address)
 
     def close(self) -> None:
-        """Receive no more, send what is queued, then connection_lost."""
+        """Stop receiving, send queued datagrams, then close; connection_lost follows."""
         self._transport.close()
 
     def is_closing(self) -> bool:
-        """True from `close` on."""
+        """Whether `close` was called."""
         return self._transport.is_closing()
 
 

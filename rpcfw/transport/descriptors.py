@@ -1,16 +1,16 @@
-"""How many files and sockets this process may have open, and when they run out.
+"""The limit of open file descriptors, and whether it is almost reached.
 
-A new descriptor has the lowest number that is free, so its own number tells how many are in use at least.
+A new descriptor gets the lowest free number, so its number is a lower bound of how many are in use.
 """
 
 from __future__ import annotations
 
 _MOST_KEPT = 100
-"""So many are kept for what handlers open, or an eighth of a low limit."""
+"""Descriptors reserved for handlers; with a low limit, an eighth of it."""
 
 
 def descriptor_limit() -> int | None:
-    """How many descriptors this process may have; None where that cannot be asked."""
+    """The limit of descriptors of this process; None if there is none or the system has no such limit."""
     try:
         import resource
     except ImportError:
@@ -20,6 +20,6 @@ def descriptor_limit() -> int | None:
 
 
 def is_among_last(descriptor: int) -> bool:
-    """Whether hardly any are left once this one is in use."""
+    """Whether only the reserved descriptors are left after this one."""
     limit = descriptor_limit()
     return limit is not None and descriptor >= limit - min(_MOST_KEPT, limit // 8)

@@ -1,7 +1,7 @@
-"""Failures to connect and to listen, told for a person: which endpoint, what happened, what to check.
+"""Turns errors of sockets and TLS into errors for users: which endpoint, what happened, what to check.
 
-The one boundary where errors of sockets and TLS become ours. Codes follow gRPC: whatever an attempt elsewhere
-or later may mend is UNAVAILABLE.
+This is the only place where they are translated. Codes follow gRPC: UNAVAILABLE if another attempt may succeed, later
+or at another server.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
@@ -42,32 +43,34 @@ _EXPIRED, _NOT_YET_VALID = 10, 9
 
 
 def unreachable(endpoint: Endpoint, error: BaseException, check: str | None = None) -> RpcError:
-    """The error of a link that could not be made, or that TLS refused right after; raise it `from` that."""
-    what = _system_says(error)
+    """The error for a failed connection or TLS handshake. Raise it `from` the original."""
+    what = _reason(error)
     message = f"cannot connect to {endpoint.address}: {what}; {check or _connect_check(error)}"
-    details = {"endpoint": endpoint.address}
+    details: dict[str, Any] = {"endpoint": endpoint.address}
+    if isinstance(error, OSError) and error.errno:
+        details["errno"] = error.errno
     return RpcError(Code.UNAVAILABLE, message, details, origin=Origin.CONNECTION, executed=False)
 
 
 def broken(error: BaseException) -> str:
-    """What broke a link that was made, and what to check where that is known."""
+    """Describe why an open link broke, with what to check if that is known."""
     if isinstance(error, ssl.SSLError):
-        return f"{_system_says(error)}; {_connect_check(error)}"
+        return f"{_reason(error)}; {_connect_check(error)}"
     return str(error)
 
 
 def unlistenable(endpoint: Endpoint, error: OSError | UnicodeError, check: str | None = None) -> OSError:
-    """The error of an address that cannot be listened on, with the original's errno; raise it `from` that."""
+    """The error for an address that cannot be listened on, with the original's errno. Raise it `from` the original."""
     number = None if isinstance(error, (socket.gaierror, UnicodeError)) else error.errno
     if check is None:
         check = _NAME_CHECK if number is None else _LISTEN_CHECKS.get(number, "check the address")
-    message = f"cannot listen on {endpoint.address}: {_system_says(error)}; {check}"
+    message = f"cannot listen on {endpoint.address}: {_reason(error)}; {check}"
     return OSError(message) if number is None else OSError(number, message)
 
 
 @asynccontextmanager
 async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None]:
-    """Bound the body, which opens one link, by `timeout_s` seconds and translate its failures."""
+    """Limit the block, which opens one link, to `timeout_s` seconds, and translate its errors."""
     limit = asyncio.timeout(timeout_s)
     try:
         async with limit:
@@ -81,7 +84,7 @@ async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None
         raise unreachable(endpoint, error) from error
 
 
-def _system_says(error: BaseException) -> str:
+def _reason(error: BaseException) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the server's certificate was refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -112,7 +115,7 @@ def _connect_check(error: BaseException) -> str:
 
 
 def _is_end_of_handshake(error: BaseException) -> bool:
-    # Connecting itself is refused, never reset. When the server closes, the loop makes an error without a number; when
+    # Connecting is refused, never reset. When the server closes, the loop makes an error without an errno; when
     # it closes with bytes unread, the system's own arrives.
     return isinstance(error, ConnectionResetError) and error.errno in (None, errno.ECONNRESET)
 
@@ -122,7 +125,7 @@ def _certificate_check(verify_code: int) -> str:
         return "connect by a name the certificate holds, or say which with hostname="
     if verify_code in (_EXPIRED, _NOT_YET_VALID):
         return "renew the server's certificate, and check both clocks"
-    return "say with ca=, or TlsConfig(ca=...), which root signed it"
+    return "give the root certificate that signed it with ca= or TlsConfig(ca=...)"
 
 
 def _handshake_check(reason: str) -> str:

@@ -1,4 +1,4 @@
-"""Whether the other end has closed a link, asked of the system: the loop knows only after its next turn."""
+"""Asks the system whether the peer has closed a link. The loop only knows after its next iteration."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import select
 from rpcfw.transport.link import Link
 
 _ENDS = getattr(select, "POLLRDHUP", 0) | getattr(select, "POLLHUP", 0) | getattr(select, "POLLERR", 0)
-"""POLLRDHUP, the end of what the peer sends, is Linux's; elsewhere a link is known to be closed when both ways are."""
+"""Linux has POLLRDHUP, for a peer that sends no more. Elsewhere only a completely closed link is detected."""
 
 
 def is_hung_up(link: Link) -> bool:
-    """Whether the peer reads no more. Data that it sent before may not have been read yet."""
+    """Whether the peer has closed the link. There may still be unread data from it."""
     if link.is_closing():
         return True
     socket = link.get_extra_info("socket")
-    if socket is None or not _ENDS:  # within this process, or on a system without poll
+    if socket is None or not _ENDS:  # a link within this process, or a system without poll
         return False
     poll = select.poll()
     poll.register(socket.fileno(), _ENDS)

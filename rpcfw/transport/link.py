@@ -1,8 +1,7 @@
-"""The protocols every transport fulfils: a link of bytes, its listener, and the transport that makes both.
+"""The interfaces of transports: `Link`, `Listener`, and `Transport`, which makes both.
 
-Types only; nothing here or beside it knows of frames. The shape is asyncio's own (Transport,
-BufferedProtocol), so that for sockets the loop's transport is the link itself, with no object of ours between
-a connection and the system call.
+They have the shape of asyncio's Transport and BufferedProtocol, so for sockets the loop's own transport is the link,
+without another layer.
 """
 
 from __future__ import annotations
@@ -14,103 +13,101 @@ from typing import Any, Protocol
 from rpcfw.endpoint import Endpoint
 
 Receiver = asyncio.BufferedProtocol
-"""What a link tells of: connection_made(link), get_buffer / buffer_updated, pause_writing / resume_writing,
-eof_received, connection_lost(error or None). `get_buffer` must return a memoryview: asyncio's TLS slices it
-to fill it in steps, and a slice of a bytearray is a copy. A link may report less than the buffer holds, and
-asks for it with any size hint, -1 included."""
+"""Receives the events of a link: connection_made(link), get_buffer / buffer_updated, pause_writing / resume_writing,
+eof_received, connection_lost(error or None). `get_buffer` must return a memoryview: asyncio's TLS fills slices of it,
+and a slice of a bytearray is a copy. A link may fill only a part of the buffer, and calls `get_buffer` with any size
+hint, even -1."""
 
 ReceiverFactory = Callable[[], asyncio.BufferedProtocol]
-"""Makes the receiver of one link. The receiver lives from connection_made on: after a failed connect or TLS
-handshake it hears nothing at all, so it must own nothing before."""
+"""Makes the receiver of one link. After a failed connect or TLS handshake none of its methods is called, so it must not
+acquire resources before connection_made."""
 
 
 class Link(Protocol):
-    """One stream of bytes in each direction. Use it on its own loop only.
+    """A stream of bytes in each direction. Use it only on its own event loop.
 
-    From connection_lost on nothing of it may be called but `is_closing`: what else happens differs by loop
-    (uvloop raises RuntimeError, asyncio's abort may raise AttributeError). Pause reading after
-    connection_made, not within it: uvloop begins to read when that returns.
+    After connection_lost, only call `is_closing`: other methods behave differently on each loop (uvloop raises
+    RuntimeError, asyncio's abort may raise AttributeError). Do not call `pause_reading` within connection_made, as
+    uvloop starts reading when that returns.
     """
 
     def write(self, data: bytes | bytearray | memoryview, /) -> None:
-        """Queue bytes; never waits. After `close` it does nothing.
+        """Queue bytes without waiting. After `close` this does nothing.
 
-        Do not change a mutable buffer afterwards: uvloop, and asyncio from Python 3.12 on, keep a view of it
-        until the system has taken it.
+        Do not modify the buffer afterwards: uvloop, and asyncio from Python 3.12 on, keep a view of it until it is
+        sent.
         """
 
     def writelines(self, parts: Iterable[bytes | bytearray | memoryview], /) -> None:
-        """Queue several buffers, vectored on uvloop and on asyncio from Python 3.12 on.
+        """Queue several buffers. uvloop, and asyncio from Python 3.12 on, send them without joining them.
 
-        Call it through `rpcfw.transport.vectored_write`, which steps around asyncio's faults.
+        Call it through `rpcfw.transport.vectored_write`, which works around bugs of asyncio.
         """
 
     def pause_reading(self) -> None:
-        """Deliver nothing until `resume_reading`. The end of the stream, even a reset, may go unnoticed."""
+        """Deliver no data until `resume_reading`. Meanwhile the end of the stream, even a reset, may go unnoticed."""
 
     def resume_reading(self) -> None:
-        """Deliver again."""
+        """Continue to deliver data."""
 
     def get_write_buffer_size(self) -> int:
-        """Bytes queued and not yet taken by the system (for ``mem``: by the peer)."""
+        """The number of queued bytes that the system (for ``mem``: the peer) has not taken yet."""
         ...
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Have the receiver's pause_writing called above `high` bytes queued, resume_writing at `low`."""
+        """Set the numbers of queued bytes at which pause_writing (`high`) and resume_writing (`low`) are called."""
 
     def close(self) -> None:
-        """Read no more, deliver what was written, then connection_lost(None).
+        """Stop reading, send queued data, then close; connection_lost(None) follows.
 
-        A peer that does not read holds this up: `abort` does not wait.
+        If the peer does not read, this never ends; `abort` does not wait.
         """
 
     def abort(self) -> None:
-        """Drop what was written and close at once."""
+        """Discard queued data and close at once."""
 
     def is_closing(self) -> bool:
-        """True from `close` or `abort` on, or when the peer is gone."""
+        """Whether `close` or `abort` was called, or the connection is lost."""
         ...
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """``peername`` and ``sockname``; with TLS also ``peercert`` and ``ssl_object``."""
+        """Get ``peername`` or ``sockname``; with TLS also ``peercert`` or ``ssl_object``."""
 
 
 class Listener(Protocol):
-    """An address that accepts links."""
+    """Accepts links at one address."""
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where it listens, with the actual port when 0 was asked."""
+        """The address it listens on, with the actual port if 0 was given."""
         ...
 
     def close(self) -> None:
-        """Accept no more; links that exist stay. May be called again."""
+        """Stop accepting. Existing links stay open. May be called again."""
 
     async def wait_closed(self) -> None:
-        """Wait until `close` was called and the address is free again. Does not wait for links."""
+        """Wait until `close` was called and the address is free. Does not wait for links."""
 
 
 class Transport(Protocol):
-    """Makes links for one scheme."""
+    """Connects and listens for one scheme."""
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
         """Open a link.
 
-        Cancelling it leaves nothing open.
+        If it is cancelled, nothing stays open.
 
         Raises:
-            RpcError: UNAVAILABLE when the endpoint did not answer; INVALID_ARGUMENT or FAILED_PRECONDITION
-                when this side's settings can never work. The handler of no call ever ran: ``executed`` is
-                False.
+            RpcError: UNAVAILABLE when the endpoint did not answer; INVALID_ARGUMENT or FAILED_PRECONDITION when the
+                settings of this side are wrong. ``executed`` is False.
         """
         ...
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept links, each with a receiver of its own.
+        """Accept links, each with its own receiver.
 
         Raises:
-            OSError: the address cannot be had; the message names it and the mend, and ``errno`` is the
-                system's.
-            ValueError: the endpoint or the settings cannot serve.
+            OSError: the address cannot be used. The message names it and the fix, and ``errno`` is the system's.
+            ValueError: the endpoint or the settings are wrong.
         """
         ...

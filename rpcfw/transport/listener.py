@@ -1,6 +1,6 @@
-"""The listener of every socket transport: what accepts links behind one endpoint.
+"""The `Listener` of socket transports, which closes the acceptors of one endpoint.
 
-No accepting happens here; this only knows what to close.
+The acceptors do the accepting.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from rpcfw.transport.acceptor import Acceptor
 
 
 class SocketListener:
-    """What accepts links for one endpoint (one per address of a name)."""
+    """The acceptors for one endpoint, one for each address of its host name."""
 
     def __init__(
         self,
@@ -21,14 +21,14 @@ class SocketListener:
         servers: Sequence[Acceptor | asyncio.Server],
         before_close: Callable[[], None] | None = None,
     ) -> None:
-        """Args: before_close: called once, before the sockets close; for the file of a Unix socket."""
+        """Args: before_close: called once before the sockets close, to remove the file of a Unix socket."""
         self.endpoint = endpoint
         self._servers = servers
         self._before_close = before_close
         self._closed = asyncio.Event()
 
     def close(self) -> None:
-        """Accept no more; links that exist stay."""
+        """Stop accepting. Existing links stay open."""
         if self._closed.is_set():
             return
         self._closed.set()
@@ -39,6 +39,6 @@ class SocketListener:
 
     async def wait_closed(self) -> None:
         """Wait until `close` was called and the address is free."""
-        # Not Server.wait_closed(): from Python 3.12 on that waits for every link as well.
+        # Not Server.wait_closed(), which from Python 3.12 on also waits for all links.
         await self._closed.wait()
-        await asyncio.sleep(0)  # uvloop frees the descriptor in its next turn
+        await asyncio.sleep(0)  # uvloop frees the descriptor in its next iteration

@@ -1,8 +1,7 @@
-"""Links between two ends of one process on one loop, by name: for tests, and for services that live together.
+"""Links within one process and event loop, by name: for tests, and for services in the same process.
 
-They behave as sockets do (short buffers, limits, an end of stream, a reset), with nothing between the ends
-that could differ from run to run. Names belong to a `MemoryTransport`, not to the process: both ends use the
-same one.
+They behave like sockets (partial reads, write limits, end of stream, resets), but deterministically. Names belong to a
+`MemoryTransport`, not to the process, so both ends must use the same object.
 """
 
 from __future__ import annotations
@@ -19,19 +18,18 @@ from rpcfw.transport.failure import unlistenable, unreachable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
 
 MAX_TURN_BYTES = 262_144
-"""What one turn of the loop delivers over one link at most, like one read of a socket; the other callbacks
-have their turn."""
+"""The largest amount of data that a link delivers in one iteration of the loop, so that other callbacks run too."""
 _HIGH_WATER_BYTES = 65_536
 
 
 class MemoryTransport:
-    """Links by name, ``mem://name``, within this object."""
+    """Links by name, ``mem://name``, between users of this object."""
 
     def __init__(self) -> None:
         self._listeners: dict[str, MemoryListener] = {}
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Open a link to the listener of that name. Never waits."""
+        """Open a link to the listener with this name, without waiting."""
         listener = self._listeners.get(endpoint.host)
         if listener is None:
             error = ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens under that name")
@@ -44,7 +42,7 @@ class MemoryTransport:
         near = MemoryLink(loop, endpoint, copy_context())
         far = MemoryLink(loop, endpoint, listener.context.copy())
         near.join(far)
-        loop.call_soon(listener.accept, far, context=far.context)  # before any bytes can be on their way
+        loop.call_soon(listener.accept, far, context=far.context)  # before any data can arrive
         try:
             near.open(receiver)
         except BaseException:
@@ -53,7 +51,7 @@ class MemoryTransport:
         return near
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Take the name."""
+        """Accept links under a name."""
         name = endpoint.host
         if name in self._listeners:
             error = OSError(errno.EADDRINUSE, "the name is taken")
@@ -64,10 +62,10 @@ class MemoryTransport:
 
 
 class MemoryListener:
-    """A name that accepts links."""
+    """Accepts links under one name."""
 
     def __init__(self, endpoint: Endpoint, receiver: ReceiverFactory, free: Callable[[], object]) -> None:
-        """Args: free: called once, to give the name back."""
+        """Args: free: called once, to release the name."""
         self.endpoint = endpoint
         self.loop = asyncio.get_running_loop()
         self.context = copy_context()
@@ -76,37 +74,37 @@ class MemoryListener:
         self._closed = asyncio.Event()
 
     def accept(self, link: MemoryLink) -> None:
-        """Give the link its receiver; what that raises is the server's fault, the client sees a reset."""
+        """Make the receiver of a link. If that fails, the client sees a reset."""
         try:
             link.open(self._receiver)
         except Exception as error:
             link.fail(error, "the receiver of an accepted link failed")
 
     def close(self) -> None:
-        """Give the name back; links that exist stay."""
+        """Release the name. Existing links stay open."""
         if not self._closed.is_set():
             self._closed.set()
             self._free()
 
     async def wait_closed(self) -> None:
-        """Wait until `close` was called."""
+        """Wait until `close` is called."""
         await self._closed.wait()
 
 
 class MemoryLink(asyncio.Transport):
-    """One end of a pair. What it is sent waits in its inbox, which is the write buffer of the other end."""
+    """One end of a link. Data for it wait in its inbox, which is the write buffer of the other end."""
 
     _peer: MemoryLink
 
     def __init__(self, loop: asyncio.AbstractEventLoop, endpoint: Endpoint, context: Context) -> None:
-        """Make one end. Its receiver runs in `context`: the context variables of the peer stay there."""
+        """Make one end. Its receiver runs in `context`, so that it does not see the context variables of the peer."""
         super().__init__({"peername": endpoint.address, "sockname": endpoint.address})
         self.context = context
         self._loop = loop
         self._receiver: asyncio.BufferedProtocol | None = None
         self._inbox: deque[bytes | memoryview] = deque()
         self._inbox_bytes = 0
-        self._no_more = False  # the peer wrote its last
+        self._no_more = False  # the peer has sent everything
         self._scheduled = False
         self._reading_paused = False
         self._writing_paused = False
@@ -115,18 +113,18 @@ class MemoryLink(asyncio.Transport):
         self._high, self._low = _HIGH_WATER_BYTES, _HIGH_WATER_BYTES // 4
 
     def join(self, peer: MemoryLink) -> None:
-        """Make the two ends of one pair."""
+        """Connect the two ends."""
         self._peer, peer._peer = peer, self
 
     def open(self, receiver: ReceiverFactory) -> None:
-        """Make the receiver and tell it of the link."""
+        """Make the receiver and call its connection_made."""
         self._receiver = receiver()
         self._receiver.connection_made(self)
 
     # ------------------------------------------------------------------------------------------- writing
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Queue a copy, or the bytes themselves: those never change."""
+        """Queue the data. Mutable buffers are copied."""
         owned = data if isinstance(data, bytes) else memoryview(data).tobytes()
         if self._closing or self._peer._closing or not owned:
             return
@@ -135,16 +133,16 @@ class MemoryLink(asyncio.Transport):
             self._pause_writing()
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Queue several."""
+        """Queue several buffers."""
         for data in list_of_data:
             self.write(data)
 
     def get_write_buffer_size(self) -> int:
-        """Bytes the peer has not taken yet."""
+        """The number of bytes that the peer has not taken yet."""
         return self._peer._inbox_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the limits; asyncio's rules for what is left out."""
+        """Set the limits, with asyncio's defaults for missing ones."""
         if high is None:
             high = _HIGH_WATER_BYTES if low is None else 4 * low
         if low is None:
@@ -161,7 +159,7 @@ class MemoryLink(asyncio.Transport):
             self._tell(self._receiver.pause_writing)
 
     def _drained(self) -> None:
-        """The peer took bytes. Runs in the peer's context."""
+        """The peer has taken data. Called in the peer's context."""
         if self._writing_paused and self._peer._inbox_bytes <= self._low and not self._closing:
             self._writing_paused = False
             if self._receiver is not None:
@@ -178,16 +176,16 @@ class MemoryLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- reading
 
     def pause_reading(self) -> None:
-        """Deliver nothing more."""
+        """Stop delivering data."""
         self._reading_paused = True
 
     def resume_reading(self) -> None:
-        """Deliver again."""
+        """Continue to deliver data."""
         self._reading_paused = False
         self._wake()
 
     def is_reading(self) -> bool:
-        """True unless paused or closing."""
+        """Whether data are delivered: not while paused or closing."""
         return not self._reading_paused and not self._closing
 
     def _take(self, data: bytes) -> None:
@@ -216,7 +214,7 @@ class MemoryLink(asyncio.Transport):
                 receiver.buffer_updated(filled)
                 self._peer._drained()
             if self._no_more and not self._inbox and self.is_reading():
-                self._no_more = False  # told once
+                self._no_more = False  # eof_received is called once
                 if not receiver.eof_received():
                     self.close()
         except Exception as error:
@@ -224,7 +222,7 @@ class MemoryLink(asyncio.Transport):
         self._wake()
 
     def _fill(self, buffer: memoryview, limit: int) -> int:
-        """Move bytes from the inbox into the buffer; how many."""
+        """Move data from the inbox into the buffer. Returns the number of bytes."""
         room = min(buffer.nbytes, limit)
         filled = 0
         while self._inbox and filled < room:
@@ -244,17 +242,17 @@ class MemoryLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- the end
 
     def is_closing(self) -> bool:
-        """True once the link ends, whoever ended it."""
+        """Whether either end has closed the link."""
         return self._closing
 
     def close(self) -> None:
-        """Deliver what was written, then end both sides."""
+        """Deliver queued data, then close both ends."""
         if self._closing:
             return
         self._closing = True
         peer = self._peer
         if peer._closing:
-            peer._lose(None)  # it waited for us to take its last bytes
+            peer._lose(None)  # it was waiting for this end to take its last data
         else:
             peer._no_more = True
             peer._wake()
@@ -262,11 +260,11 @@ class MemoryLink(asyncio.Transport):
             self._lose(None)
 
     def abort(self) -> None:
-        """Drop what was written, and end both sides at once."""
+        """Discard queued data and close both ends at once."""
         self._break(None)
 
     def fail(self, error: Exception, message: str) -> None:
-        """Report what a receiver raised, as asyncio does, and break the link."""
+        """Report an error of a receiver like asyncio does, and break the link."""
         self._report(error, message)
         self._break(error)
 
@@ -280,9 +278,9 @@ class MemoryLink(asyncio.Transport):
         self._inbox_bytes = 0
         if not self._lost:
             self._lost = True
-            self._loop.call_soon(self._say_lost, error, context=self.context)
+            self._loop.call_soon(self._connection_lost, error, context=self.context)
 
-    def _say_lost(self, error: Exception | None) -> None:
+    def _connection_lost(self, error: Exception | None) -> None:
         if self._receiver is not None:
             self._receiver.connection_lost(error)
 

@@ -1,6 +1,6 @@
-"""Opening one link through the loop: bounded in time, its failures translated, and nothing left when it is given up.
+"""Opens a link of any socket transport: with a timeout, translated errors, and a clean end when it is cancelled.
 
-What the sockets of every scheme share on the connecting side; each scheme brings its own call of the loop.
+Each transport passes a function that calls the loop.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from rpcfw.transport.failure import connecting
 from rpcfw.transport.link import Link, ReceiverFactory
 
 Dial = Callable[[Callable[[], asyncio.BufferedProtocol]], Awaitable[object]]
-"""Calls the loop, as `create_connection`, with a protocol factory; several times where a host has several addresses."""
+"""Connects with a protocol factory, by `create_connection` or similar; once for each address it tries."""
 
 
 async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFactory, dial: Dial) -> Link:
-    """Open a link within `timeout_s` seconds. Raises RpcError; cancelled, it closes what it has begun."""
-    door = _Door(receiver())
+    """Open a link within `timeout_s` seconds. Raises RpcError. If it is cancelled, the link is closed."""
+    first = _FirstConnection(receiver())
     try:
         async with connecting(endpoint, timeout_s):
-            await dial(lambda: door)
-        assert door.link is not None
-        return door.link
+            await dial(lambda: first)
+        assert first.link is not None
+        return first.link
     except BaseException:
-        door.shut()
+        first.shut()
         raise
 
 
-class _Door(asyncio.BufferedProtocol):
-    """Stands before the receiver until a link is made, to know whether one was. The first one counts."""
+class _FirstConnection(asyncio.BufferedProtocol):
+    """Waits for the first connection and hands it to the receiver. Further ones are closed."""
 
     def __init__(self, receiver: asyncio.BufferedProtocol) -> None:
         self._receiver = receiver
@@ -47,9 +47,9 @@ class _Door(asyncio.BufferedProtocol):
         self._receiver.connection_made(transport)
 
     def shut(self) -> None:
-        """Tell the receiver that its link is gone, where the loop does not."""
-        # uvloop, cancelled between connection_made and the end of create_connection, frees the handle and
-        # calls nobody; the transport does not even say that it is closing, as asyncio's does.
+        """Close the connection, and tell the receiver if the loop does not."""
+        # If uvloop is cancelled between connection_made and the end of create_connection, it frees the handle without
+        # calling connection_lost, and its transport does not report that it is closing.
         if self.link is not None and not self.link.is_closing():
             self.link.abort()
             self._receiver.connection_lost(None)

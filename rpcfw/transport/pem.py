@@ -1,4 +1,4 @@
-"""Why OpenSSL finds no certificate or key in a file: it says so in a word, whatever program has saved the file."""
+"""Explains why a file is not PEM, since OpenSSL's errors do not."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 _BEGIN = b"-----BEGIN "
 _DER = b"\x30"
-"""The first byte of what is ASN.1, as certificates, keys and PKCS #12 are."""
+"""The first byte of binary certificates, keys and PKCS #12 files."""
 
 
 def pem_problem(*paths: Path) -> str:
-    """What is wrong with the first of these files that is no PEM, and how to fix it; empty when all may be."""
+    """What is wrong with the first of these files that is not PEM, and how to fix it; empty if nothing is found."""
     for path in paths:
         data = path.read_bytes()
         encoding = json.detect_encoding(data)

@@ -1,7 +1,7 @@
-"""A link to whichever address of a host answers first, so that a dead one costs a quarter of a second and no more.
+"""Connects to the first address of a host that answers, so that a dead address only costs a quarter of a second.
 
-Attempts begin one after the other, in the order of RFC 8305 ("Happy Eyeballs"), and go on side by side. asyncio's loop
-could do this itself, uvloop's and simulated ones cannot.
+Attempts start one after the other and continue in parallel (RFC 8305, "Happy Eyeballs"). asyncio's loop could do this
+itself, but uvloop and simulated loops cannot.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ Attempt = Callable[[str], Coroutine[Any, Any, None]]
 
 NEXT_ATTEMPT_S = 0.25
 """The "Connection Attempt Delay" that RFC 8305, section 8, recommends."""
-_SAYS_LITTLE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""As where this host has no IPv6: what other addresses failed of says more."""
+_UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""Errors as on a host without IPv6. The errors of other addresses are more useful."""
 
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
-    """Have a host's addresses tried until one has connected. Raises what an attempt raises when none does."""
+    """Try the addresses of a host until one has connected. If none does, raises the error of one attempt."""
     addresses = await _addresses(host, port)
     if len(addresses) == 1:
         await attempt(addresses[0])
@@ -51,14 +51,14 @@ async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
             await asyncio.wait(running)
     try:
         raise next(
-            (error for error in errors if getattr(error, "errno", None) not in _SAYS_LITTLE), errors[0]
+            (error for error in errors if getattr(error, "errno", None) not in _UNINFORMATIVE), errors[0]
         )
     finally:
-        del errors, failures  # whose tracebacks will have this frame
+        del errors, failures  # their tracebacks refer to this frame
 
 
 async def _addresses(host: str, port: int) -> Sequence[str]:
-    """The addresses of a host, families in turn, the one that the system prefers first."""
+    """The addresses of a host, alternating between IPv6 and IPv4, with the one that the system prefers first."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

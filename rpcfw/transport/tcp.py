@@ -1,7 +1,6 @@
-"""TCP: the loop's own transports, with errors told for a person.
+"""TCP, by the loop's own transports.
 
-Nagle's algorithm is off already, asyncio and uvloop both see to that. No SO_KEEPALIVE: heartbeats are the
-connection's.
+asyncio and uvloop turn Nagle's algorithm off. SO_KEEPALIVE is not set, since connections have their own heartbeats.
 """
 
 from __future__ import annotations
@@ -26,31 +25,31 @@ from rpcfw.transport.opening import open_link
 from rpcfw.transport.racing import connect_to_first
 
 Address = tuple[int, tuple[Any, ...]]
-"""A family, and an address as `socket.bind` takes it."""
+"""An address family, and an address for `socket.bind`."""
 IPV6_ONLY = "ipv6only"
-"""The label of an endpoint ``[::]`` that is to leave IPv4 alone."""
+"""The label that makes an endpoint ``[::]`` listen on IPv6 only."""
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class TcpTransport:
-    """Links over TCP, IPv4 and IPv6."""
+    """Links over TCP, with IPv4 and IPv6."""
 
     def __init__(
         self, *, reuse_port: bool = False, backlog: int = 1024, connect_timeout_s: float = 3.0
     ) -> None:
-        """Set the defaults of every link.
+        """Set the options of all links.
 
         Args:
-            reuse_port: let several processes listen on one port; the system shares the links out among them.
-            backlog: links the system keeps ready before they are accepted.
-            connect_timeout_s: seconds for name lookup and connect together.
+            reuse_port: let several processes listen on one port. The system distributes the links among them.
+            backlog: the number of links that may wait to be accepted.
+            connect_timeout_s: timeout of name lookup and connect together.
         """
         self._reuse_port = reuse_port
         self._backlog = backlog
         self._connect_timeout_s = connect_timeout_s
 
     def sharing_ports(self) -> Self:
-        """The same with `reuse_port`."""
+        """A copy with `reuse_port`."""
         shared = copy.copy(self)
         shared._reuse_port = True
         return shared
@@ -74,7 +73,7 @@ class TcpTransport:
 
 @dataclasses.dataclass(frozen=True)
 class ServerSockets:
-    """How listening TCP sockets are made, with or without TLS."""
+    """Makes listening TCP sockets, with or without TLS."""
 
     reuse_port: bool
     backlog: int
@@ -82,7 +81,7 @@ class ServerSockets:
     handshake_timeout_s: float | None = None
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> SocketListener:
-        """Listen on every address of the host, on one port, also when port 0 lets the system choose it."""
+        """Listen on all addresses of the host, with the same port on each, even if port 0 lets the system choose it."""
         servers: list[Acceptor | asyncio.Server] = []
         port = endpoint.port
         try:
@@ -91,7 +90,7 @@ class ServerSockets:
                     server, port = await self._serve(family, address, port, receiver)
                 except OSError as error:
                     if error.errno in _NOT_HERE and servers:
-                        continue  # "localhost" names ::1 also on hosts without IPv6
+                        continue  # "localhost" resolves to ::1 even on hosts without IPv6
                     raise
                 servers.append(server)
         except BaseException as error:
@@ -135,10 +134,10 @@ class ServerSockets:
 
 
 def addresses_to_listen_at(endpoint: Endpoint, found: Sequence[tuple[Any, ...]]) -> list[Address]:
-    """Families and addresses of what `getaddrinfo` found for the host.
+    """Convert the result of `getaddrinfo` for a host.
 
-    IPv4 comes first: without IPv6 the host's other addresses may fail, once one is listened on. ``[::]`` is every
-    address, IPv4 too, unless the endpoint has the label ``ipv6only=1``.
+    IPv4 comes first: once one address works, IPv6 ones may fail on a host without IPv6. ``[::]`` includes IPv4, unless
+    the endpoint has the label ``ipv6only=1``.
     """
     addresses = [(int(family), tuple(address)) for family, *_, address in found]
     if endpoint.host == "::" and endpoint.labels.get(IPV6_ONLY) != "1":
@@ -147,8 +146,8 @@ def addresses_to_listen_at(endpoint: Endpoint, found: Sequence[tuple[Any, ...]])
 
 
 def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
-    """A socket to listen at one address, which leaves the port of the other family to a socket of its own."""
-    # With its protocol, which links inherit: asyncio turns Nagle's algorithm off only where that says TCP.
+    """A listening socket for one address. An IPv6 socket leaves IPv4 to a separate one."""
+    # Links inherit the protocol, and asyncio only turns Nagle's algorithm off if that is TCP.
     made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if reuse_port:
@@ -159,7 +158,7 @@ def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
 
 
 def without_overlap(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
-    """The same endpoints, with ``[::]`` for IPv6 alone where an IPv4 address is listed as well, with the same port."""
+    """The same endpoints, but ``[::]`` becomes IPv6 only if an IPv4 address with the same port is listed too."""
     ipv4 = {(endpoint.scheme, endpoint.port) for endpoint in endpoints if _is_ipv4(endpoint.host)}
     return [
         dataclasses.replace(endpoint, labels=MappingProxyType({**endpoint.labels, IPV6_ONLY: "1"}))

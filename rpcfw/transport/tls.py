@@ -1,6 +1,6 @@
-"""TLS and mutual TLS over TCP: the loop's own transports, with contexts that follow their files.
+"""TLS and mutual TLS over TCP, by the loop's own transports.
 
-Clients always verify the server's name. How certificates are read and replaced lives in `certificates`.
+Clients always verify the server's name. `certificates` loads certificates and replaces changed ones.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from rpcfw.transport.racing import connect_to_first
 from rpcfw.transport.tcp import ServerSockets
 
 _UNTRUSTED = frozenset({2, 18, 19, 20, 21})
-"""OpenSSL's X509_V_ERR codes for a chain that ends at no root of ours: unknown or self-signed issuers."""
+"""OpenSSL's X509_V_ERR codes for an unknown or self-signed issuer."""
 
 
 class TlsTransport:
     """Links over TLS 1.2 or newer.
 
-    With TLS 1.3 a client is connected before the server has judged its certificate: a refusal arrives as
-    connection_lost with an `ssl.SSLError`, which `rpcfw.transport.unreachable` puts into words.
+    With TLS 1.3 a client is connected before the server has checked its certificate. A refusal then arrives as
+    connection_lost with an `ssl.SSLError`, which `rpcfw.transport.unreachable` describes.
     """
 
     def __init__(
@@ -41,15 +41,15 @@ class TlsTransport:
         connect_timeout_s: float = 3.0,
         handshake_timeout_s: float = 5.0,
     ) -> None:
-        """Set what every link shares.
+        """Set the options of all links.
 
         Args:
-            config: certificates and trust of every endpoint; the endpoints' labels then say nothing about
-                TLS, so that a registry cannot change whom to trust. None reads each endpoint's labels.
-            reuse_port: let several processes listen on one port; the system shares the links out among them.
-            backlog: links the system keeps ready until they are accepted.
-            connect_timeout_s: seconds for name lookup, connect and handshake together.
-            handshake_timeout_s: seconds a server gives a client for its handshake.
+            config: certificates for all endpoints. The TLS labels of endpoints are then ignored, so a registry cannot
+                change whom to trust. None uses the labels of each endpoint.
+            reuse_port: let several processes listen on one port. The system distributes the links among them.
+            backlog: the number of links that may wait to be accepted.
+            connect_timeout_s: timeout of name lookup, connect and handshake together.
+            handshake_timeout_s: timeout of a client's handshake at a server.
         """
         self._config = config
         self._reuse_port = reuse_port
@@ -59,7 +59,7 @@ class TlsTransport:
         self._client_contexts: dict[TlsConfig, FollowingContext] = {}
 
     def sharing_ports(self) -> Self:
-        """The same with `reuse_port`."""
+        """A copy with `reuse_port`."""
         shared = copy.copy(self)
         shared._reuse_port = True
         return shared
@@ -73,7 +73,7 @@ class TlsTransport:
         except (OSError, ValueError) as error:
             message = f"cannot connect to {endpoint.address}: {_reason(error)}"
             raise RpcError(Code.FAILED_PRECONDITION, message, origin=Origin.LOCAL, executed=False) from error
-        # a registry over a network cannot say this label (rpcfw.registry.public); DNS and files of this host can
+        # Registries on a network cannot set this label (rpcfw.registry.registration.public); DNS and local files can.
         hostname = config.server_hostname or endpoint.labels.get("hostname") or endpoint.host
 
         async def dial(factory: ReceiverFactory) -> None:
@@ -90,9 +90,9 @@ class TlsTransport:
         return await open_link(endpoint, self._connect_timeout_s, receiver, dial)
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept links; connection_made follows the handshake.
+        """Accept links. connection_made is called after the handshake.
 
-        The listener's endpoint is without the labels that name files of this host.
+        The listener's endpoint lacks the labels that name files of this host.
         """
         config = self._config or TlsConfig.from_endpoint(endpoint)
         try:
@@ -104,18 +104,18 @@ class TlsTransport:
         return await sockets.listen(dataclasses.replace(endpoint, labels=MappingProxyType(public)), receiver)
 
     def _trust_check(self, verify_code: int) -> str | None:
-        """The mend where nobody who is trusted here signed the certificate; None for what else is wrong with it."""
+        """How to fix a certificate from an untrusted issuer; None for other errors."""
         if verify_code not in _UNTRUSTED:
             return None
         if self._config is not None:
-            return "say with TlsConfig(ca=...) which root signed it"
+            return "give the root certificate that signed it with TlsConfig(ca=...)"
         return (
-            "say with ca= in its URL which root signed it; where a registry gives the address, with --ca, "
-            'transports={"tls": TlsTransport(TlsConfig(ca=...))}, or SSL_CERT_FILE of the environment'
+            "give the root certificate that signed it with ca= in its URL; if the address comes from a registry, "
+            'with --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or SSL_CERT_FILE of the environment'
         )
 
     def _client_context(self, config: TlsConfig) -> FollowingContext:
-        # One per set of files: the system's roots take some 20 ms to load.
+        # One for each set of files, since loading the system's roots takes about 20 ms.
         files = dataclasses.replace(config, server_hostname=None)
         context = self._client_contexts.get(files)
         if context is None:

@@ -1,7 +1,6 @@
-"""Unix sockets: the loop's own transports, and the care a socket's file needs.
+"""Unix sockets, by the loop's own transports.
 
-A file that nobody listens on is removed and a live one respected; asyncio by itself would take the place of
-either.
+The file of a dead server is removed, and that of a running one is an error. asyncio would replace both.
 """
 
 from __future__ import annotations
@@ -23,22 +22,22 @@ from rpcfw.transport.listener import SocketListener
 from rpcfw.transport.opening import open_link
 
 MAX_PATH_BYTES = 107 if sys.platform == "linux" else 103
-"""The longest path of a socket file (unix(7): sun_path, less the zero that closes it)."""
+"""The longest path of a socket file (unix(7): sun_path without the closing zero)."""
 
 
 class UnixTransport:
-    """Links over Unix sockets, between processes of one host."""
+    """Links over Unix sockets between processes of one host."""
 
     def __init__(
         self, *, mode: int | None = None, backlog: int = 1024, connect_timeout_s: float = 3.0
     ) -> None:
-        """Set what every link shares.
+        """Set the options of all links.
 
         Args:
-            mode: permissions of the socket's file, such as 0o660; None leaves them to the umask. They hold
-                before the first link can arrive. An endpoint's label ``mode=660`` (octal) goes first.
-            backlog: links the system keeps ready until they are accepted.
-            connect_timeout_s: seconds for a connect.
+            mode: permissions of the socket's file, such as 0o660; None uses the umask. They are set before the first
+                link can be made. The label ``mode=660`` (octal) of an endpoint has precedence.
+            backlog: the number of links that may wait to be accepted.
+            connect_timeout_s: timeout of a connect.
         """
         self._mode = mode
         self._backlog = backlog
@@ -56,13 +55,13 @@ class UnixTransport:
             lambda factory: loop.create_unix_connection(factory, endpoint.path),
         )
         if not link.get_extra_info("peername"):
-            # A full backlog is EAGAIN on Unix sockets, which asyncio takes for a connect that went through.
+            # With a full backlog, connecting gives EAGAIN on Unix sockets, which asyncio takes for success.
             link.abort()
             raise unreachable(endpoint, BlockingIOError(errno.EAGAIN, "the backlog is full"))
         return link
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Make the socket file and accept links; `Listener.close` removes the file."""
+        """Create the socket file and accept links. `Listener.close` removes the file."""
         if too_long := _too_long(endpoint):
             raise OSError(errno.ENAMETOOLONG, too_long)
         mode = _mode(endpoint, self._mode)
@@ -78,7 +77,7 @@ class UnixTransport:
         file: tuple[int, int] | None = None
         try:
             listening.bind(path)
-            # Bound and not yet listening, it refuses links: nobody slips in before chmod.
+            # Until it listens, it refuses links, so nobody can connect before chmod.
             file = _file_at(path)
             if mode is not None:
                 os.chmod(path, mode)
@@ -93,7 +92,7 @@ class UnixTransport:
 
 
 async def _make_room(endpoint: Endpoint) -> None:
-    """Remove the file that a dead server left. Raises OSError when the path is taken."""
+    """Remove the file of a dead server. Raises OSError when the path is in use."""
     path = endpoint.path
     try:
         found = os.stat(path)
@@ -150,7 +149,7 @@ def _file_at(path: str) -> tuple[int, int]:
 
 
 def _remove(path: str, file: tuple[int, int]) -> None:
-    """Unlink that very file, and not one that somebody put in its place."""
+    """Remove the file, unless another one has replaced it."""
     with suppress(FileNotFoundError):
         if _file_at(path) == file:
             os.unlink(path)

@@ -1,6 +1,6 @@
-"""Writing several buffers at once without a copy, where the loop's own way has faults.
+"""Writes several buffers at once without copying them, and works around bugs of asyncio.
 
-Once a link is made, take its function from here and not `Link.writelines`: on most links they are the same.
+Call `vectored_write` once for each link, and use the result in place of `Link.writelines`.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ VectoredWrite = Callable[[Sequence[bytes | bytearray | memoryview]], None]
 
 
 def vectored_write(link: Link) -> VectoredWrite:
-    """The link's `writelines`, made to keep what `Link` promises.
+    """A `writelines` for the link that behaves as `Link` describes.
 
-    asyncio's sockets from Python 3.12.0 on (mended in some later versions) never call pause_writing from it,
-    raise TypeError after `close`, and spin for ever on an empty buffer at the end.
+    That of asyncio's sockets from Python 3.12.0 on (fixed in some later versions) never calls pause_writing, raises
+    TypeError after `close`, and loops forever on an empty buffer at the end.
     """
     if type(link).__module__ == "asyncio.selector_events" and sys.version_info >= (3, 12):
         return _steady(cast(asyncio.Transport, link))
@@ -33,6 +33,6 @@ def _steady(transport: asyncio.Transport) -> VectoredWrite:
         transport.writelines([part for part in parts if part])
         low, high = transport.get_write_buffer_limits()
         if transport.get_write_buffer_size() > high:
-            transport.set_write_buffer_limits(high, low)  # which looks at the size and calls pause_writing
+            transport.set_write_buffer_limits(high, low)  # this checks the size and calls pause_writing
 
     return write

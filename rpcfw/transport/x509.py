@@ -1,6 +1,6 @@
-"""What a certificate in a file says: the standard library tells it of a peer's alone, once that was accepted.
+"""Reads dates and names from a certificate file. The standard library only has them for an accepted peer.
 
-It is read as X.509 lays it out (RFC 5280, section 4.1), no further than is asked here.
+It parses only the fields it needs (RFC 5280, section 4.1).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _VERSION, _UTC_TIME = 0xA0, 0x17
 
 
 def invalid_now(certificate: Path) -> str | None:
-    """What is wrong with the dates of the first certificate in a PEM file, None where it is valid or not understood."""
+    """What is wrong with the dates of the first certificate in a PEM file; None if it is valid or cannot be parsed."""
     now = datetime.datetime.now(datetime.UTC)
     try:
         _, validity, _ = _names_and_validity(certificate)
@@ -31,7 +31,7 @@ def invalid_now(certificate: Path) -> str | None:
 
 
 def is_own_root(certificate: Path) -> bool:
-    """Whether the first certificate in a PEM file is signed by itself, so that peers need it to trust it."""
+    """Whether the first certificate in a PEM file is self-signed, so that peers need it as a root."""
     try:
         issuer, _, subject = _names_and_validity(certificate)
     except (OSError, ValueError, IndexError):
@@ -57,7 +57,7 @@ def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
 
 
 def _element(data: bytes) -> tuple[int, bytes, bytes]:
-    """The first element of DER: its tag, its content, and what follows."""
+    """The first element of DER data: its tag, its content, and the data after it."""
     size, start = data[1], 2
     if size >= 0x80:
         start += size - 0x80
@@ -67,6 +67,6 @@ def _element(data: bytes) -> tuple[int, bytes, bytes]:
 
 def _time(tag: int, content: bytes) -> datetime.datetime:
     text = content.decode("ascii")
-    if tag == _UTC_TIME:  # years of two digits, up to 2049
+    if tag == _UTC_TIME:  # it has two digits for the year, from 1950 to 2049
         text = ("19" if text[:2] >= "50" else "20") + text
     return datetime.datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=datetime.UTC)

@@ -1,7 +1,7 @@
 """The frames: a fixed 16-byte header and an opaque body. docs/wire.md specifies every byte.
 
-Constants and pure functions only; what frames mean to a connection stands in `reader`, `handshake` and `window`.
-The fixed header gives size checks before decoding and bodies that are decoded once, where they are used.
+Constants and pure functions only. What frames mean to a connection is in `reader`, `handshake` and `window`. With a
+fixed header, sizes are checked before anything is decoded, and bodies are decoded only where they are used.
 """
 
 from __future__ import annotations
@@ -57,23 +57,19 @@ ONEWAY: Final = 0x08
 REFUSED: Final = 0x10
 """With ERROR: the handler never ran, so the call may be sent again."""
 PARTED: Final = 0x100
-"""Never sent, a byte has no room for it: a reader's remark that it received the body in parts."""
+"""Never sent, and too large for the byte of the flags: set by the reader where it received the body in parts."""
 UNKEPT: Final = 0x200
-"""Never sent either: the reader's remark that the message found no memory. The body is empty, or `UNALLOCATED`."""
+"""Never sent either: set by the reader where it had no memory for the message. The body is empty, or `UNALLOCATED`."""
 UNALLOCATED: Final = b"unallocated"
 """With UNKEPT: the budget had memory for the message, and the system had none."""
 
 MAGIC: Final = 0x46435052
-"""In a HELLO's last header field: "RPCF" as bytes. Tells a stranger's protocol at the first frame."""
+"""In a HELLO's last header field: "RPCF" as bytes. Shows at the first frame whether the peer speaks this protocol."""
 VERSION: Final = 1
 
 BY_NAME: Final = 0
 """The method id of a request that names its method in the metadata entry `METHOD_NAME` instead."""
 METHOD_NAME: Final = ":method"
-KEY: Final = ":key"
-"""In the metadata of a call that is to run once, however often it comes."""
-MEMORY: Final = ":memory"
-"""In the metadata of a call that comes again: the only memory of calls that may take it."""
 MAX_STREAM_ID: Final = 2**30 - 1
 """A client then goes on over another connection. 32 bits would do on the wire; up to here Python compares faster."""
 TICKS_PER_S: Final = 100_000.0
@@ -94,12 +90,12 @@ def ticks_of(remaining_s: float) -> int:
 
 
 def seconds_of(ticks: int) -> float:
-    """The remaining time of a header field; 0 says that there is no deadline."""
+    """The remaining time of a header field; 0 stands for no deadline."""
     return ticks / TICKS_PER_S if ticks else math.inf
 
 
 METADATA_HEAD_BYTES = _U32.size
-"""So many bytes go before the metadata in the body of such a frame."""
+"""The length of metadata is given in this number of bytes before it."""
 
 
 def with_metadata(metadata: bytes, body: bytes) -> bytes:
@@ -129,11 +125,11 @@ def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes |
 
 
 def pack_error(error: RpcError) -> bytes:
-    """The body of a REPLY with the ERROR flag. Details that cannot travel are left out, and the message says so."""
+    """The body of a REPLY with the ERROR flag. Details that cannot be serialized are left out, as its message says."""
     try:
         return _pack_error(error)
     except (TypeError, ValueError, OverflowError, RecursionError) as problem:
-        note = f"{error.message} (its details cannot travel: {problem})"
+        note = f"{error.message} (its details cannot be serialized: {problem})"
         return _pack_error(
             RpcError(error.code, note.encode(errors="backslashreplace").decode(), executed=error.executed)
         )

@@ -1,7 +1,7 @@
-"""The handshake: each side's first frame says what it accepts; the server's also lists its methods.
+"""The handshake: each side's first frame says what it accepts. The server's frame also lists its methods.
 
-Method ids are agreed here by name and fingerprint, so that calls carry a number and a drift between the two sides'
-interfaces is known before the first call.
+Both sides agree on a number for each method, by its name and fingerprint. So calls carry a number, and a difference
+between the interfaces of the two sides is known before the first call.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _MAX_MEMORY_CHARS = 64
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Settings:
+class ConnectionLimits:
     """What one side accepts from the other. Sizes in bytes.
 
     Attributes:
@@ -42,6 +42,9 @@ class Settings:
     window_bytes: int = 256 * 1024
 
 
+Settings = ConnectionLimits  # the older name
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodEntry:
     """A method as the server lists it: `places` is the fingerprint of the names of fields sent by their places."""
@@ -59,7 +62,7 @@ class Hello:
     the server remembers of calls with a key, if it does.
     """
 
-    settings: Settings
+    settings: ConnectionLimits
     services: Mapping[str, tuple[str, Mapping[str, MethodEntry]]] = dataclasses.field(default_factory=dict)
     memory: str = ""
 
@@ -67,7 +70,10 @@ class Hello:
         """The HELLO frame."""
         body = {
             "version": VERSION,
-            **{field.name: getattr(self.settings, field.name) for field in dataclasses.fields(Settings)},
+            **{
+                field.name: getattr(self.settings, field.name)
+                for field in dataclasses.fields(ConnectionLimits)
+            },
             "services": {
                 name: [version, {method: [entry.id, entry.fingerprint] for method, entry in methods.items()}]
                 for name, (version, methods) in self.services.items()
@@ -93,8 +99,8 @@ class Hello:
                 raise ProtocolError(
                     f"the peer speaks version {version!r} of the protocol; this side speaks {VERSION}"
                 )
-            settings = Settings(
-                **{field.name: _size(fields, field.name) for field in dataclasses.fields(Settings)}
+            settings = ConnectionLimits(
+                **{field.name: _size(fields, field.name) for field in dataclasses.fields(ConnectionLimits)}
             )
             places = fields.get("places", {})
             services = {

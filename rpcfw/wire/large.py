@@ -1,7 +1,7 @@
-"""Buffers for large bodies, of the right size from the start, so that bytes go from the system to where they stay.
+"""Buffers for large bodies. They have the right size from the start, so what is read into them is not copied again.
 
-A body that ends with one binary value may be received in parts: what goes before, and the `bytes` of that value, which
-a caller who declared `bytes` is then given without a copy.
+A body that ends with one binary value may be received in two parts: what goes before, and the value as `bytes`. Where
+`bytes` are declared, the caller gets that value without a copy.
 """
 
 from __future__ import annotations
@@ -14,11 +14,8 @@ from collections.abc import Callable
 
 import msgpack
 
-LARGE_BYTES = 64 * 1024
-"""Bodies of at least this size get buffers from here."""
-_TRUSTED_FOLD = 8
-_MOST_TRUSTED_BYTES = 2 * 1024 * 1024
-_MOST_EARNED_BYTES = 4 * 1024 * 1024
+from rpcfw.wire.budget import LARGE_BYTES
+
 _KEPT_BYTES = 8 * 1024 * 1024
 _BINARY = 0xC6
 _BINARY_HEAD_BYTES = 5
@@ -73,7 +70,7 @@ class LargeBody:
 class _Store(io.BytesIO):
     """Bytes that are written through a view of them.
 
-    The collector may end it before the view, where both are dropped with a connection; it would complain of the view.
+    The garbage collector may close it while the view exists, where both are dropped with a connection.
     """
 
     __slots__ = ()
@@ -81,38 +78,6 @@ class _Store(io.BytesIO):
     def close(self) -> None:
         with contextlib.suppress(BufferError):
             super().close()
-
-
-class Assembly:
-    """A message on its way in chunks: its buffer, or none once there was no memory for it.
-
-    A buffer that takes memory only as it is filled counts in the budget as far as it is: `held` is what was taken.
-    """
-
-    __slots__ = ("body", "filled", "held", "total", "unallocated")
-
-    def __init__(self, total: int, body: LargeBody | None) -> None:
-        self.total = total
-        self.body = body
-        self.unallocated = body is None  # the system had no memory; else it is the budget that has none
-        self.filled = 0
-        self.held = 0
-
-
-def is_trusted(size: int, arrived: int, sent: int, early: int) -> bool:
-    """Whether memory for a body may be taken before all of it has come, which a peer must have earned.
-
-    Together, the bodies of a connection get no more of it than has come: a peer that stops half-way holds what it paid
-    for.
-
-    Args:
-        size: of the body.
-        arrived: how much of it has come.
-        sent: how much has come over the connection in messages that are whole.
-        early: how much memory is taken for other bodies of the connection that are on their way.
-    """
-    earned = max(_TRUSTED_FOLD * arrived, min(sent, _MOST_EARNED_BYTES))
-    return size <= _MOST_TRUSTED_BYTES and early + size <= earned
 
 
 _Allocators = tuple[Callable[[int], bytes], Callable[[int], bytearray]]
@@ -128,16 +93,16 @@ def _allocators() -> _Allocators:
 def _unfilled() -> _Allocators | None:
     """Of CPython's own, which leave the memory as it is: to zero it takes a large part of the time to receive it.
 
-    None where they are out of reach.
+    None where `ctypes` cannot reach them.
     """
     try:
         import ctypes  # takes milliseconds, and most processes never see a large message
 
-        # functions of our own, as `pythonapi` has one for all its users
+        # new function objects, as those of `pythonapi` are shared by all its users
         prototype = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)
         new_bytes = prototype(("PyBytes_FromStringAndSize", ctypes.pythonapi))
         new_bytearray = prototype(("PyByteArray_FromStringAndSize", ctypes.pythonapi))
-    except Exception:  # by a platform, or by who forbids it: of any kind
+    except Exception:  # whatever a platform without them raises
         return None
     return functools.partial(new_bytes, None), functools.partial(new_bytearray, None)
 

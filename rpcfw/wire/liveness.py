@@ -1,7 +1,7 @@
-"""Is the peer still there? Heartbeat state of one connection, with the time passed in.
+"""Tells whether the peer of a connection is alive, by its answers to pings. The time is passed in.
 
-Detects half-open connections by pings that stay unanswered, and a peer that pings too often (RFC 9113's lesson, as
-gRPC's keepalive enforcement applies it). It decides; the connection sends and closes.
+It detects half-open connections, where pings stay unanswered, and peers that ping too often (as gRPC's keepalive
+enforcement does). It only decides; the connection sends and closes.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import math
 _LATE = 0.1
 """A look that is late by more than this share of the timeout says that this side did not run, and heard nothing."""
 _EXCUSES = 3
-"""This many late looks in a row; a loop that is late all the time finds a lost peer, too."""
+"""The number of late looks in a row that are excused, so that a loop which is always late still finds a lost peer."""
 
 SLOWER = 1.02
-"""Pings this much slower than a peer bears do not come too early for it, whatever the network does to them."""
+"""Pings are sent this much more slowly than a peer permits, as the network may bring two of them closer together."""
 
 
 class Verdict(enum.Enum):
@@ -30,7 +30,7 @@ class Liveness:
     """Decides when to ping and when to give up.
 
     Args:
-        interval_s: ping after so many seconds without a byte from the peer; `math.inf` for never.
+        interval_s: ping after this time without a byte from the peer; `math.inf` for never.
         timeout_s: the peer is lost when a ping stays unanswered this long.
         now: the present time in seconds.
     """
@@ -44,7 +44,7 @@ class Liveness:
         self.round_trip_s = math.nan
 
     def ping_no_more_than(self, every_s: float) -> None:
-        """The peer bears one ping in so many seconds: it is pinged after a longer silence, if need be."""
+        """The peer permits one ping in `every_s` seconds: ping it no sooner than that."""
         self.interval_s = max(self.interval_s, every_s * SLOWER)
 
     def heard(self, at: float) -> None:
@@ -66,7 +66,8 @@ class Liveness:
                 self._pinged_at = now
                 return Verdict.PING
             return Verdict.LOST if late_s >= 0 else Verdict.QUIET
-        if now >= self.next_look():  # the very sum: a difference may round to less, again and again
+        # compared with the same sum, as a difference may be rounded down each time
+        if now >= self.next_look():
             self._pinged_at = now
             return Verdict.PING
         return Verdict.QUIET

@@ -1,8 +1,8 @@
-"""Bytes in, frames out: splits the stream into frames and joins chunked messages into buffers of the right size.
+"""Turns bytes into frames, and has large bodies read straight to their place.
 
-No I/O: the caller reads into `target()` and says how much arrived; each frame goes straight to the handler of its
-type. Every size is checked before memory is taken for it. After h11's reader; the right-sized buffers avoid the copies
-that facts about large payloads showed to dominate.
+No I/O: the caller reads into `target()` and says how much arrived. Each frame goes to the handler of its type. Every
+size is checked before memory is taken for it. Messages in chunks are joined in `assembly`, memory is counted in
+`budget`. After h11's reader. Buffers of the right size avoid copies, which would take most of the time.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from __future__ import annotations
 from rpcfw.core import Splitter
 from rpcfw.core.plain import Header, OnFrame, OnFrames
 from rpcfw.errors import ProtocolError
+from rpcfw.wire.assembly import Assemblies
+from rpcfw.wire.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw.wire.frames import (
     CHUNK,
     ERROR,
-    FRAME_NAMES,
     HEADER,
     HEADER_BYTES,
     HELLO,
@@ -28,16 +29,16 @@ from rpcfw.wire.frames import (
     UNKEPT,
     Frame,
 )
-from rpcfw.wire.large import LARGE_BYTES, Assembly, LargeBody, is_trusted, lazy_buffer
+from rpcfw.wire.large import LargeBody
 
 SCRATCH_BYTES = 64 * 1024
 _PEEK_BYTES = 4096
-"""How much is read at a time between the chunks of a message, so that the next chunk goes where it belongs uncopied."""
+"""How much is read at a time between the chunks of a message, and after a large one, so that the next chunk or message
+can be read to its place.
+"""
 _TAIL_BYTES = 256
-"""The end of a body in parts is read apart: whoever reads holds a view of where it reads to until that is dealt with,
-and with a view of them those `bytes` cannot be given out uncopied."""
-_EARLY_PART = 4
-"""A fourth of a budget may be taken for what has not come yet: however many peers stop half-way, the rest is left."""
+"""The end of a body in parts is read apart: the caller holds a view of the buffer that it reads to, and `bytes`
+to which there is a view cannot be given out without a copy."""
 _OF_MESSAGES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
 """Frames that carry a message or part of one. Others may come between the chunks of a message."""
 _PARTED = frozenset((REQUEST, REPLY))
@@ -49,35 +50,6 @@ _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 """How an alert and a handshake of TLS begin."""
 _TYPE_PLACE = 4
 """Where a header has the type of its frame."""
-
-
-class Budget:
-    """Memory that all connections of one owner may hold for messages: asked before it is taken.
-
-    Args:
-        limit: bytes in all.
-    """
-
-    __slots__ = ("limit", "used")
-
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.used = 0
-
-    def take(self, size: int) -> bool:
-        """Reserve; False when it would go over the limit."""
-        if self.used + size > self.limit:
-            return False
-        self.used += size
-        return True
-
-    def take_early(self, size: int) -> bool:
-        """Reserve for what has not come yet; False when it would take the use over a part of the limit."""
-        return self.used + size <= self.limit // _EARLY_PART and self.take(size)
-
-    def give(self, size: int) -> None:
-        """Give back what was taken."""
-        self.used -= size
 
 
 class FrameReader(Splitter):
@@ -115,19 +87,23 @@ class FrameReader(Splitter):
         self._body_filled = 0
         self._direct_end = 0
         self._ahead = False
+        self._after_large = False
         self._large: LargeBody | None = None
         self._header: _Header = (0, 0, 0, 0, 0, 0)
-        self._assemblies: dict[int, Assembly] = {}
         self._greeted = False
         self.max_frame_bytes = max_frame_bytes
-        self.max_message_bytes = max_message_bytes
-        self.max_assemblies = max_assemblies
         self.budget = budget
+        self._early = EarlyMemory(budget)
+        self._messages = Assemblies(
+            max_message_bytes,
+            max_assemblies,
+            budget,
+            self._early,
+            of_arguments=max_hello_bytes is not None,  # strangers come to servers, which read arguments
+        )
+        self._assemblies = self._messages.by_stream
         self._max_hello_bytes = max_frame_bytes if max_hello_bytes is None else max_hello_bytes
         self.parts = False
-        self._of_arguments = max_hello_bytes is not None  # strangers come to servers, which read arguments
-        self._sent = 0
-        self._early = 0
         self.head = b""
         self._closed = False
         self.error: ProtocolError | None = None
@@ -138,7 +114,7 @@ class FrameReader(Splitter):
             if self._body_filled < self._direct_end:
                 return self._body[self._body_filled : self._direct_end]
             return self._scratch
-        return self._peek if self._assemblies else self._scratch
+        return self._peek if self._assemblies or self._after_large else self._scratch
 
     def received(self, size: int, handlers: OnFrames) -> int:
         """Take `size` bytes that were written to `target()` and give each frame they complete to its handler.
@@ -154,12 +130,19 @@ class FrameReader(Splitter):
         try:
             if self._body is not None:
                 return self._received_direct(size, handlers)
+            self._after_large = False
             data = self._scratch[:size].tobytes()
             return self._split(self._rest + data if self._rest else data, handlers)
         except ProtocolError as error:
-            self.error = error
-            self.close()
+            self.fail(error)
             return 0
+
+    def fail(self, error: BaseException) -> None:
+        """Read nothing more, as the peer broke a rule. Any other error is raised."""
+        if not isinstance(error, ProtocolError):
+            raise error
+        self.error = error
+        self.close()
 
     def feed(self, data: bytes) -> list[Frame]:
         """Take bytes from anywhere, for tests and datagrams: `target` and `received` until all are taken."""
@@ -176,18 +159,14 @@ class FrameReader(Splitter):
 
     def drop(self, stream: int) -> None:
         """Forget a message on its way, because its sender reset the stream and will send no more of it."""
-        assembly = self._assemblies.pop(stream, None)
-        if assembly is not None:
-            self.budget.give(assembly.held)
-            if assembly.body is not None:
-                self._early -= assembly.body.taken
+        self._messages.drop(stream)
 
     @property
     def progress(self) -> int:
-        """Changes while a message or a large frame is arriving, 0 when none is: tells one that has come to a stand."""
+        """Changes while a message or a large frame is arriving, 0 when none is: shows which one has stalled."""
         if self._body is not None:
-            return 1 + self._body_filled + sum(assembly.filled for assembly in self._assemblies.values())
-        return sum(1 + assembly.filled for assembly in self._assemblies.values())
+            return 1 + self._body_filled + self._messages.filled
+        return len(self._assemblies) + self._messages.filled
 
     @property
     def is_amid_large(self) -> bool:
@@ -220,7 +199,7 @@ class FrameReader(Splitter):
         return 1
 
     def _greet(self, data: bytes) -> None:
-        """Judge the first bytes: an alert of TLS, after which nothing follows, has fewer than a header."""
+        """Check the first bytes: an alert of TLS, after which nothing follows, has fewer than a header."""
         if data[:2] in _TLS_RECORDS and len(data) > _TYPE_PLACE and data[_TYPE_PLACE] != HELLO:
             raise ProtocolError(
                 "the peer speaks TLS, and this side does not: the address of a TLS server starts with tls://"
@@ -291,16 +270,15 @@ class FrameReader(Splitter):
             self.drop(stream)
         large = self._end_large()
         assert large is not None
-        self._sent += header[0]
+        self._after_large = self._early.earn(header[0])
         self._deliver(header, large, handlers)
         return 1
 
     def _end_large(self) -> LargeBody | None:
-        """No frame is on its way to a buffer of its own any more. Who handles it counts what it keeps."""
+        """The frame with a buffer of its own has ended. Its handler counts the memory that it keeps."""
         large, self._large = self._large, None
         if large is not None and large.taken:
-            self.budget.give(large.taken)
-            self._early -= large.taken
+            self._early.give(large.taken)
         return large
 
     def _destination(self, header: _Header, first: bytes | memoryview) -> tuple[memoryview, int]:
@@ -309,77 +287,14 @@ class FrameReader(Splitter):
         Also returns how many of the body's first bytes, of which there are `first`, do not belong there.
         """
         length, kind, flags, _, stream, extra = header
-        assembly = self._assemblies.get(stream) if kind in _OF_MESSAGES else None
-        if assembly is None:
-            if kind != CHUNK:
-                may_part = (
-                    self.parts and length >= LARGE_BYTES and kind in _PARTED and not flags & _BEGINS_OTHERWISE
-                )
-                taken = self._take_early(length, len(first))
-                large = self._large = LargeBody(length, first, taken=taken, may_part=may_part)
-                return large.view, len(large.head)
-            assembly = self._begin_assembly(stream, extra, first)
-        left = assembly.total - assembly.filled
-        if (length >= left) if kind == CHUNK else (length != left):
-            name = FRAME_NAMES[kind] if kind < len(FRAME_NAMES) else str(kind)
-            raise ProtocolError(
-                f"stream {stream}: a {name} of {length:,} bytes where {left:,} bytes of the message were left"
-            )
-        body = assembly.body
-        if body is not None and not body.taken and not self._take(assembly, length):
-            body = None
-        if body is None:
-            return lazy_buffer(length), 0
-        start = assembly.filled - len(body.head)
-        skipped = max(0, -start)
-        return body.view[start + skipped : start + length], skipped
-
-    def _take(self, assembly: Assembly, size: int) -> bool:
-        """Count memory for a message; where there is none, the message is read past."""
-        if self.budget.take(size):
-            assembly.held += size
-            return True
-        assembly.body = None
-        self.budget.give(assembly.held)
-        assembly.held = 0
-        return False
-
-    def _take_early(self, size: int, arrived: int) -> bool:
-        """Count all memory for a large body of which this much has come, if the peer has earned it."""
-        if size < LARGE_BYTES or not is_trusted(size, arrived, self._sent, self._early):
-            return False
-        if not self.budget.take_early(size):
-            return False
-        self._early += size
-        return True
-
-    def _begin_assembly(self, stream: int, total: int, first: bytes | memoryview) -> Assembly:
-        if stream == 0:
-            raise ProtocolError("a CHUNK came in stream 0, which carries no messages")
-        if total > self.max_message_bytes:
-            raise ProtocolError(
-                f"stream {stream}: a message of {total:,} bytes is over the limit of {self.max_message_bytes:,}"
-            )
-        if len(self._assemblies) >= self.max_assemblies:
-            raise ProtocolError(f"more than {self.max_assemblies} chunked messages at a time")
-        taken = self._take_early(total, len(first))
-        body = None
-        try:
-            body = LargeBody(
-                total,
-                first,
-                taken=taken,
-                may_part=self.parts and total >= LARGE_BYTES,
-                of_arguments=self._of_arguments,
-            )
-        except (MemoryError, OSError):  # it is read past, and its call refused
-            if taken:
-                self.budget.give(total)
-                self._early -= total
-        assembly = self._assemblies[stream] = Assembly(total, body)
-        if body is not None:
-            assembly.held = body.taken
-        return assembly
+        if kind == CHUNK and stream not in self._assemblies:
+            self._messages.begin(stream, extra, first, may_part=self.parts)
+        if stream in self._assemblies and kind in _OF_MESSAGES:
+            return self._messages.place(stream, kind, length)
+        may_part = self.parts and length >= LARGE_BYTES and kind in _PARTED and not flags & _BEGINS_OTHERWISE
+        taken = self._early.take(length, len(first))
+        large = self._large = LargeBody(length, first, taken=taken, may_part=may_part)
+        return large.view, len(large.head)
 
     def _complete(self, header: _Header, handlers: OnFrames) -> int:
         length, kind, flags, method, stream, extra = header
@@ -390,7 +305,7 @@ class FrameReader(Splitter):
         if kind == CHUNK:
             return 0
         self.drop(stream)
-        self._sent += assembly.total
+        self._after_large = self._early.earn(assembly.total)
         if assembly.body is None:
             handlers[kind](
                 flags | UNKEPT, method, stream, extra, UNALLOCATED if assembly.unallocated else b""
@@ -405,7 +320,7 @@ class FrameReader(Splitter):
         if large.head:
             if kind in _PARTED and not flags & _BEGINS_OTHERWISE:
                 flags, self.head = flags | PARTED, large.head
-            else:  # its chunks looked like that
+            else:  # its chunks only looked like a value that may be received in parts
                 body = memoryview(large.head + body)
         handlers[kind](flags, method, stream, extra, body)
         self.head = b""

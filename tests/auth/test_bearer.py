@@ -119,7 +119,7 @@ async def test_a_call_waits_for_its_token_no_longer_than_its_deadline_and_the_la
     issuer.open.clear()
     send = BearerToken(issuer)(server)
     deadline = asyncio.get_running_loop().time() + 2
-    with pytest.raises(rpcfw.RpcError, match="did not come before the deadline") as caught:
+    with pytest.raises(rpcfw.RpcError, match="was not fetched before the deadline") as caught:
         await send(call(deadline=deadline))
     assert (caught.value.code, caught.value.executed) == (rpcfw.Code.DEADLINE_EXCEEDED, False)
     assert server.seen == []

@@ -153,6 +153,15 @@ async def test_a_login_for_some_methods_is_none_for_the_others():
         rpcfw.serve(Orders(), middleware=[only_for(Orders, static_login(), methods=["refund"])])
 
 
+@pytest.mark.parametrize("owner", ["deployer", {"name": "deployer", "roles": []}])
+def test_tokens_without_a_principal_are_refused_where_they_are_given(owner: Any):
+    with pytest.raises(
+        TypeError, match=f"a {type(owner).__name__} stands where a Principal belongs"
+    ) as caught:
+        StaticTokens({ADA: owner})
+    assert ADA not in str(caught.value)
+
+
 def test_a_login_that_knows_nobody_is_refused():
     with pytest.raises(TypeError, match=r"Login\(\) knows nobody"):
         Login()

@@ -10,7 +10,7 @@ import pytest
 
 import rpcfw
 from rpcfw.auth import BearerToken, Login
-from rpcfw.middleware import Dedupe, only_for
+from rpcfw.middleware import IdempotencyCache, only_for
 from rpcfw.observer import Side
 from tests.auth.shop import ADA, BOB, Orders, static_login
 
@@ -36,7 +36,7 @@ def with_key(client: rpcfw.Client, key: str) -> Cards:
 async def test_a_remembered_result_is_only_for_the_user_who_made_the_call():
     cards = Cards()
     async with (
-        rpcfw.serve(cards, middleware=[static_login(), Dedupe()]) as server,
+        rpcfw.serve(cards, middleware=[static_login(), IdempotencyCache()]) as server,
         rpcfw.connect(server.endpoint, middleware=[BearerToken(ADA)]) as ada,
         rpcfw.connect(server.endpoint, middleware=[BearerToken(BOB)]) as bob,
     ):
@@ -46,9 +46,13 @@ async def test_a_remembered_result_is_only_for_the_user_who_made_the_call():
 
 
 def test_a_server_does_not_remember_results_before_it_asks_who_calls():
-    for middleware in ([Dedupe(), static_login()], [Dedupe(), only_for(Cards, static_login())]):
+    for middleware in (
+        [IdempotencyCache(), static_login()],
+        [IdempotencyCache(), only_for(Cards, static_login())],
+    ):
         with pytest.raises(
-            ValueError, match=r"Dedupe stands before Login .* write \[Login\(...\), Dedupe\(\)\]"
+            ValueError,
+            match=r"IdempotencyCache stands before Login .* write \[Login\(...\), IdempotencyCache\(\)\]",
         ):
             rpcfw.serve(Cards(), middleware=middleware)
 
@@ -56,7 +60,7 @@ def test_a_server_does_not_remember_results_before_it_asks_who_calls():
 async def test_a_handler_that_ran_and_failed_is_not_told_as_one_that_never_ran_when_asked_again():
     cards = Cards()
     async with (
-        rpcfw.serve(cards, middleware=[static_login(), Dedupe()]) as server,
+        rpcfw.serve(cards, middleware=[static_login(), IdempotencyCache()]) as server,
         rpcfw.connect(server.endpoint, middleware=[BearerToken(ADA)], retry=None) as ada,
     ):
         for _ in range(2):
@@ -121,3 +125,21 @@ async def test_observers_hear_the_code_that_the_caller_of_a_refused_request_is_t
             assert await protocol.ask("shop.Orders/gone", metadata) == code
             assert heard.pop() == ("shop.Orders/gone", code)
             assert heard == []
+
+
+async def test_a_refused_request_is_answered_when_the_check_of_its_caller_is_cancelled():
+    asked = asyncio.Event()
+
+    async def forever(token: str) -> rpcfw.auth.Principal:
+        asked.set()
+        await asyncio.Event().wait()
+        raise AssertionError
+
+    async with direct(Login(forever)) as (protocol, heard):
+        before = asyncio.all_tasks()
+        call = asyncio.create_task(protocol.ask("shop.Orders/gone", {"authorization": f"Bearer {BOB}"}))
+        await asked.wait()
+        for task in asyncio.all_tasks() - before - {call}:
+            task.cancel()
+        assert await call == "CANCELLED"
+    assert heard == [("shop.Orders/gone", "CANCELLED")]

@@ -19,8 +19,8 @@ class Names:
 
 def as_ada(handler: rpcfw.Handler) -> rpcfw.Handler:
     async def handle(call: rpcfw.Call) -> Any:
-        assert call.exchange is not None
-        call.exchange.principal = rpcfw.Principal("ada")
+        assert call.server_context is not None
+        call.server_context.principal = rpcfw.Principal("ada")
         return await handler(call)
 
     return handle

@@ -10,8 +10,10 @@ from typing import Any, Protocol, TypeVar
 
 import rpcfw
 from rpcfw.balancer import Balancer, Node, Statistics
-from rpcfw.call import Call, Metadata, Route, enter_call, pack_metadata
+from rpcfw.call import Call, enter_call
+from rpcfw.call_route import CallRoute
 from rpcfw.endpoint import Endpoint
+from rpcfw.metadata import Metadata, pack_metadata
 
 T = TypeVar("T")
 
@@ -101,7 +103,7 @@ def many(count: int, prefix: str = "n") -> list[FakeNode]:
     return [FakeNode(f"{prefix}{index}") for index in range(count)]
 
 
-def keyed(key: str, metadata: Metadata | None = None, route: Route | None = None) -> Call:
+def keyed(key: str, metadata: Metadata | None = None, route: CallRoute | None = None) -> Call:
     return Call(METHODS["get"], (key,), metadata_bytes=pack_metadata(metadata or {}), route=route)
 
 

@@ -123,6 +123,7 @@ def test_when_all_weights_are_0_they_say_nothing(make: Make) -> None:
         assert len(picked) == 3
 
 
+@pytest.mark.usefixtures("small_heap")
 def test_nodes_that_are_gone_are_let_go(make: Make) -> None:
     clock = Clock()
     balancer, nodes = make(random.Random(SEED), clock), many(6)
@@ -137,6 +138,7 @@ def test_nodes_that_are_gone_are_let_go(make: Make) -> None:
     assert gone() is None
 
 
+@pytest.mark.usefixtures("small_heap")
 def test_what_is_remembered_is_bounded_while_nodes_change_at_each_call(make: Make) -> None:
     clock = Clock()
     balancer, seen = make(random.Random(SEED), clock), weakref.WeakSet[FakeNode]()

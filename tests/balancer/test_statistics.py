@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 import math
+import random
+from collections.abc import Callable
 
 import pytest
 
+from rpcfw import core
 from rpcfw.balancer import Statistics
+from tests.balancer.nodes import FakeNode
+
+
+def figures(statistics: Statistics) -> object:
+    """All that is known of a node's calls."""
+    return statistics.__getstate__()
 
 
 def test_a_slow_call_shows_at_once_and_fast_ones_pull_it_down_over_the_decay() -> None:
@@ -76,3 +86,47 @@ def test_failing_fast_makes_no_node_look_fast_and_failing_slowly_makes_it_slow()
     assert statistics.latency_s(105.0) == 0.5, "nor does it fade while a node fails"
     statistics.failed(105.0, 2.0)
     assert statistics.latency_s(105.0) == 2.0
+
+
+@pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy])
+def test_a_copy_keeps_the_figures_of_its_time(copied: Callable[[Statistics], Statistics]) -> None:
+    statistics = Statistics()
+    statistics.succeeded(1.0, 0.5)
+    before = copied(statistics)
+    statistics.succeeded(2.0, 0.5)
+    assert (before.successes, before.total_s, before.latency_s(1.0)) == (1, 0.5, 0.5)
+
+
+def test_calls_are_counted_alike_wherever_they_end() -> None:
+    rng, now = random.Random(7), 0.0
+    one, two = Statistics(decay_s=2.0), Statistics(decay_s=2.0)
+    for _ in range(3_000):
+        now += rng.choice([0.0, 0.001, 0.2])
+        latency_s = rng.choice([0.0, 0.001, rng.random()])
+        for statistics in (one, two):
+            statistics.in_flight += 1
+        if rng.random() < 0.1:
+            for statistics in (one, two):
+                statistics.in_flight -= 1
+                statistics.failed(now, latency_s)
+        else:
+            core.end_well(one, now, latency_s)
+            core.plain.end_well(two, now, latency_s)
+        assert figures(one) == figures(two)
+        assert one.window(now) == two.window(now)
+
+
+def test_nodes_are_compared_alike_by_both_cores() -> None:
+    rng, nodes = random.Random(7), (FakeNode("a"), FakeNode("b"))
+    picked = set()
+    for _ in range(5_000):
+        for node in nodes:
+            node.weight, node.in_flight = rng.choice([100, 100, 100, 50, 0]), rng.randrange(5)
+            node.statistics.peak_s = rng.choice([0.0, 0.001, rng.random()])
+            node.statistics.consecutive_failures = rng.choice([0, 0, 0, 1])
+            node.statistics.seen_at = rng.choice([1.0, 1.004, 1.005, 2.0, -math.inf])
+        pair = (*nodes, nodes[0].statistics, nodes[1].statistics)
+        better = core.better_of(pair, 0.005)
+        assert better is core.plain.better_of(pair, 0.005)
+        picked.add(better)
+    assert picked == {*nodes, None}

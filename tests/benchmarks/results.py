@@ -12,6 +12,7 @@ KINDS = {
     AWAITED: Kind.LIMIT,
     "blocking sockets": Kind.LIMIT,
     RPCFW: Kind.OURS,
+    "rpcfw, handlers that wait": Kind.OURS,
     "rpcfw, TLS": Kind.OURS,
     "rpcfw, overloaded": Kind.OURS,
     "grpc.aio": Kind.PEER,
@@ -24,7 +25,7 @@ def made_up(cells: Mapping[tuple[Workload, int, str], Sequence[float | None]]) -
     results = Results(
         "2026-01-01T00:00:00+00:00",
         {"cpu": "abacus", "cores": 2, "memory_mib": 1, "kernel": "none", "python": "CPython 3.11"},
-        {"rpcfw": "0"},
+        {"rpcfw": "0 with the plain core"},
         {"rounds": 3, "quick": False, "only": [], "subjects": ""},
     )
     for name, kind in KINDS.items():

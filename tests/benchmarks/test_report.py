@@ -20,7 +20,7 @@ def example() -> Results:
             (CALL, 64, "grpc.aio"): [4, 8, 12],
             (CALL, 64, "nats-py"): [50, 100, 150],
             (CALL, 1, AWAITED): [50, 50, 50],
-            (CALL, 1, RPCFW): [60, 60, 60],
+            (CALL, 1, RPCFW): [65, 65, 65],
             (CALL, 1, "nats-py"): [90, 90, 90],
         }
     )
@@ -35,6 +35,11 @@ def found(results: Results, id: str) -> dict[str, Criterion]:
 def test_every_figure_stands_beside_its_ratios() -> None:
     row = next(line for line in whole(example()).splitlines() if line.strip().startswith("grpc.aio"))
     assert row.split() == ["grpc.aio", "8.00", "0.040x", "30.0x", "0%"]
+
+
+def test_calls_per_second_are_headed_so_in_a_table_of_latencies() -> None:
+    header = whole(example()).split("get order, 1 in flight")[1].splitlines()[1]
+    assert "calls/s" in header
 
 
 def test_best_comes_first_whether_high_or_low_is_good() -> None:
@@ -69,22 +74,25 @@ def test_markdown_has_a_rule_with_the_numbers_at_the_right() -> None:
 
 
 def test_throughput_criteria_take_the_fastest_peer_and_the_ratio_of_each_round() -> None:
-    first = found(example(), "C1")
+    results = example()
+    results.cells += made_up({(CALL, 64, "rpcfw, handlers that wait"): [100, 200, 300]}).cells
+    first = found(results, "throughput")
     assert first["64 in flight, of raw uvloop awaited"].measured == 1.2
-    assert first["64 in flight, of raw uvloop awaited"].met
-    assert first["the aim beyond, of the same"].met is False
+    assert first["64 in flight, of raw uvloop awaited"].met is False
+    assert first["handlers that wait, of raw uvloop awaited"].measured == 1.0
+    assert first["handlers that wait, of raw uvloop awaited"].met
     assert first["64 in flight, over grpc.aio"].measured == 30.0
     assert first["64 in flight, over the fastest peer (nats-py)"].measured == 2.4
 
 
 def test_latency_criteria_ask_for_at_most() -> None:
-    second = found(example(), "C2")
-    assert second["p50 alone, of raw uvloop awaited"].met is False
-    assert second["p50 alone, of the quickest peer (nats-py)"].met
+    second = found(example(), "latency")
+    assert second["p50 of a lone call, of raw uvloop awaited"].met is False
+    assert second["p50 of a lone call, of the quickest peer (nats-py)"].met
 
 
 def test_criterion_that_was_not_measured_is_neither_met_nor_missed() -> None:
-    assert all(criterion.met is None for criterion in found(example(), "C7").values())
+    assert all(criterion.met is None for criterion in found(example(), "memory").values())
     assert "not measured" in whole(example())
 
 
@@ -92,7 +100,7 @@ def test_overload_is_judged_by_its_own_peak() -> None:
     results = made_up({(Workload.OVERLOAD, 1, "rpcfw, overloaded"): [1]})
     figures = {"peak_per_s": 1000.0, "goodput_per_s": 900.0, "refused_p99_ms": 60.0, "other_failures": 0.0}
     results.cells[0].rounds[0] = Round(900, 1.0, 900.0, p50=10_000, p99=40_000, figures=figures)
-    assert [criterion.met for criterion in found(results, "C9").values()] == [True, True, False, True]
+    assert [criterion.met for criterion in found(results, "overload").values()] == [True, True, False, True]
 
 
 def test_limits_far_above_all_else_are_left_out_of_the_picture_and_named() -> None:

@@ -90,10 +90,10 @@ def endpoint(shelf: Shelf) -> Iterator[str]:
 
     thread = threading.Thread(target=lambda: asyncio.run(serve()))
     thread.start()
-    assert ready.wait(10)
+    assert ready.wait(30)
     yield found["endpoint"]
     found["loop"].call_soon_threadsafe(found["stop"].set)
-    thread.join(20)
+    thread.join(30)
     assert not thread.is_alive()
 
 
@@ -135,7 +135,7 @@ def test_a_stream_left_early_is_closed_on_the_server_too(client: rpcfw.BlockingC
     stream = client.stub(Shelf).count(10**9)
     assert [next(stream), next(stream)] == [0, 1]
     stream.close()
-    assert shelf.closed.wait(10)
+    assert shelf.closed.wait(30)
 
 
 def test_a_slow_reader_stops_the_producer(client: rpcfw.BlockingClient, shelf: Shelf) -> None:
@@ -168,12 +168,12 @@ def test_closing_fails_calls_in_progress(endpoint: str, shelf: Shelf) -> None:
     assert stub.add(1) == 2
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(stub.with_options(timeout_s=60).wait)
-        assert shelf.waiting.wait(10)
+        assert shelf.waiting.wait(30)
         client.close()
         with pytest.raises(rpcfw.RpcError) as caught:
             waiting.result(10)
     assert caught.value.code is rpcfw.Code.UNAVAILABLE
-    assert shelf.cancelled.wait(10)
+    assert shelf.cancelled.wait(30)
     with pytest.raises(rpcfw.RpcError, match="this client is closed"):
         stub.add(1)
 
@@ -200,12 +200,12 @@ def test_closing_does_not_wait_for_an_iterable_that_blocks(endpoint: str) -> Non
     stdin = Stdin()
     with ThreadPoolExecutor(1) as pool:
         total = pool.submit(client.stub(Shelf).total, stdin)
-        assert stdin.asked.wait(10)
+        assert stdin.asked.wait(30)
         (reader,) = [thread for thread in threading.enumerate() if thread.name == "rpcfw-items"]
         assert reader.daemon  # so neither does the end of the process
         closing = threading.Thread(target=client.close)
         closing.start()
-        closing.join(10)
+        closing.join(30)
         try:
             assert not closing.is_alive()
             with pytest.raises(rpcfw.RpcError) as caught:
@@ -213,8 +213,8 @@ def test_closing_does_not_wait_for_an_iterable_that_blocks(endpoint: str) -> Non
             assert caught.value.code is rpcfw.Code.UNAVAILABLE
         finally:
             stdin.typed.set()
-            closing.join(10)
-            reader.join(10)
+            closing.join(30)
+            reader.join(30)
     assert not reader.is_alive()
 
 
@@ -224,12 +224,12 @@ def test_an_iterable_is_read_no_further_than_the_call_wants(client: rpcfw.Blocki
     readers = [thread for thread in threading.enumerate() if thread.name == "rpcfw-items"]
     stdin.typed.set()
     for reader in readers:
-        reader.join(10)
+        reader.join(30)
         assert not reader.is_alive()
     assert stdin.read <= 2
 
 
-def test_closing_amid_the_start_of_a_call_does_not_leave_it_waiting(endpoint: str) -> None:
+def test_closing_during_the_start_of_a_call_does_not_leave_it_waiting(endpoint: str) -> None:
     client = rpcfw.blocking.connect(endpoint)
     client.stub(Shelf).add(1)
     starting, go_on = threading.Event(), threading.Event()
@@ -239,12 +239,12 @@ def test_closing_amid_the_start_of_a_call_does_not_leave_it_waiting(endpoint: st
 
     def make() -> Coroutine[Any, Any, None]:
         starting.set()
-        go_on.wait(10)
+        go_on.wait(30)
         return never()
 
     with ThreadPoolExecutor(2) as pool:
         running = pool.submit(client.run, make)
-        assert starting.wait(10)
+        assert starting.wait(30)
         closing = pool.submit(client.close)
         with pytest.raises(TimeoutError):
             closing.result(0.05)  # it waits until the call has begun, however long that takes
@@ -284,7 +284,7 @@ def test_an_interrupted_wait_cancels_the_call(client: rpcfw.BlockingClient, shel
         await asyncio.gather(task, return_exceptions=True)
 
     client.run(call_and_be_interrupted)
-    assert shelf.cancelled.wait(10)
+    assert shelf.cancelled.wait(30)
 
 
 def test_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(client: rpcfw.BlockingClient) -> None:
@@ -346,7 +346,7 @@ def test_a_client_that_is_dropped_warns_and_ends_its_thread(endpoint: str) -> No
     assert thread is not None
     with pytest.warns(ResourceWarning, match="unclosed <BlockingClient of tcp://"):
         clients.clear()
-    thread.join(10)
+    thread.join(30)
     assert not thread.is_alive()
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rpcfw.breaker import Adaptive, Breaker, ConsecutiveFailures, FailureRatio, Recovery, State
+from rpcfw.breaker import AdaptiveThrottle, Breaker, ConsecutiveFailures, FailureRatio, Recovery, State
 
 Make = Callable[[], Breaker]
 
@@ -29,7 +29,7 @@ def _of_calls() -> Breaker:
 
 
 def _adaptive() -> Breaker:
-    return Adaptive(2.0, rng=random.Random(1))
+    return AdaptiveThrottle(2.0, rng=random.Random(1))
 
 
 OPENING = [_in_a_row, _in_seconds, _of_calls]

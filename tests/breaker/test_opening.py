@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 import pytest
 
-from rpcfw.breaker import Adaptive, ConsecutiveFailures, FailureRatio, Recovery, State
+from rpcfw.breaker import AdaptiveThrottle, ConsecutiveFailures, FailureRatio, Recovery, State
 
 OUTCOMES = {"+": False, "-": True, ".": None}
 
 
-def feed(breaker: ConsecutiveFailures | FailureRatio | Adaptive, ends: str, now: float = 0.0) -> int:
+def feed(breaker: ConsecutiveFailures | FailureRatio | AdaptiveThrottle, ends: str, now: float = 0.0) -> int:
     """Let calls end (+ well, - badly, . cancelled) until it refuses one; how many were let through."""
     for passed, end in enumerate(ends):
         ticket = breaker.enter(now)
@@ -188,7 +188,7 @@ def test_the_reason_has_the_numbers() -> None:
     ],
 )
 def test_the_refused_share_is_that_of_the_formula(k: float, good: int, bad: int, share: float) -> None:
-    breaker = Adaptive(k, rng=random.Random(0))
+    breaker = AdaptiveThrottle(k, rng=random.Random(0))
     for failed in itertools.chain([False] * good, [True] * bad):
         breaker.leave(50.0, 1, failed)
     assert breaker.refused_share(50.0) == pytest.approx(share)
@@ -196,14 +196,14 @@ def test_the_refused_share_is_that_of_the_formula(k: float, good: int, bad: int,
 
 
 def test_calls_that_only_take_long_are_not_refused() -> None:
-    breaker = Adaptive(rng=random.Random(0))
+    breaker = AdaptiveThrottle(rng=random.Random(0))
     assert all(breaker.enter(1.0) for _ in range(1000))
 
 
 def test_what_is_refused_counts_so_that_a_dead_node_gets_few_calls() -> None:
     seed = 11
     print(f"seed {seed}")
-    breaker, passed = Adaptive(rng=random.Random(seed)), 0
+    breaker, passed = AdaptiveThrottle(rng=random.Random(seed)), 0
     for step in range(10_000):
         now = step * 0.001
         if breaker.enter(now):
@@ -214,7 +214,7 @@ def test_what_is_refused_counts_so_that_a_dead_node_gets_few_calls() -> None:
 
 
 def test_it_forgets_after_its_window() -> None:
-    breaker = Adaptive(rng=random.Random(0))
+    breaker = AdaptiveThrottle(rng=random.Random(0))
     feed(breaker, "-" * 50, now=10.0)
     assert breaker.state(12.0) is State.HALF_OPEN
     assert breaker.state(13.1) is State.CLOSED
@@ -224,7 +224,7 @@ def test_a_node_that_takes_half_of_all_calls_gets_about_twice_what_it_takes() ->
     """With k = 2 a client sends up to twice of what is accepted: enough to see at once when more would be."""
     seed = 12
     print(f"seed {seed}")
-    rng, breaker = random.Random(seed), Adaptive(rng=random.Random(seed))
+    rng, breaker = random.Random(seed), AdaptiveThrottle(rng=random.Random(seed))
     passed = accepted = 0
     for step in range(30_000):
         now = step * 0.001
@@ -238,7 +238,7 @@ def test_a_node_that_takes_half_of_all_calls_gets_about_twice_what_it_takes() ->
 
 
 def test_flapping_is_told_once_in_a_tenth_of_the_window_at_most() -> None:
-    breaker = Adaptive(window_s=3.0, rng=random.Random(0))
+    breaker = AdaptiveThrottle(window_s=3.0, rng=random.Random(0))
     told: list[float] = []
     now = 0.0
     breaker.on_change(lambda before, after, why: told.append(now))
@@ -264,9 +264,9 @@ def test_flapping_is_told_once_in_a_tenth_of_the_window_at_most() -> None:
         (lambda: FailureRatio(min_calls=0), "min_calls=0"),
         (lambda: FailureRatio(last=0), "min_calls=20 .* last=0"),
         (lambda: FailureRatio(last=10), "min_calls=20 .* last=10"),
-        (lambda: Adaptive(1.0), r"k=1\.0"),
-        (lambda: Adaptive(min_requests=0), "min_requests=0"),
-        (lambda: Adaptive(window_s=-1.0), r"window_s=-1\.0"),
+        (lambda: AdaptiveThrottle(1.0), r"k=1\.0"),
+        (lambda: AdaptiveThrottle(min_requests=0), "min_requests=0"),
+        (lambda: AdaptiveThrottle(window_s=-1.0), r"window_s=-1\.0"),
         (lambda: Recovery(open_s=0.0), r"open_s=0\.0"),
         (lambda: Recovery(open_s=6.0, max_open_s=5.0), r"max_open_s=5\.0"),
         (lambda: Recovery(max_open_s=float("inf")), "max_open_s=inf"),

@@ -12,7 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from rpcfw.breaker import Adaptive, Breaker, ConsecutiveFailures, FailureRatio, Recovery, State
+from rpcfw.breaker import AdaptiveThrottle, Breaker, ConsecutiveFailures, FailureRatio, Recovery, State
 from tests.breaker.model import (
     Modelled,
     Trip,
@@ -49,6 +49,7 @@ RECOVERIES = [
 
 @pytest.mark.parametrize("recovery", RECOVERIES, ids=["one probe", "three probes"])
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_a_long_walk_never_leaves_the_model(kind: Kind, recovery: Recovery) -> None:
     seed = 20_004
     print(f"seed {seed}")
@@ -125,7 +126,7 @@ def test_a_long_walk_of_the_adaptive_breaker_does_what_the_formula_says() -> Non
     seed = 20_005
     print(f"seed {seed}")
     rng, dice = random.Random(seed), random.Random(seed + 1)
-    breaker = Adaptive(2.0, window_s=3.0, min_requests=20, rng=random.Random(seed + 1))
+    breaker = AdaptiveThrottle(2.0, window_s=3.0, min_requests=20, rng=random.Random(seed + 1))
     told: list[tuple[State, State]] = []
     breaker.on_change(lambda before, after, why: told.append((before, after)))
     now, weather, refused = 500.0, 0.0, 0

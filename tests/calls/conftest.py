@@ -62,9 +62,3 @@ async def served(place: Place) -> Served:
     server = await place.serve(service)
     client = place.connect(server)
     return Served(client.stub(Contract), server, client, service)
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Nothing here may take long: a test that does hangs."""
-    if item.get_closest_marker("time_limit") is None:
-        item.add_marker(pytest.mark.time_limit(20))

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, cast
 import msgpack
 
 import rpcfw
-from rpcfw import ConnectionOptions, Endpoint, Settings, spec_of
+from rpcfw import ConnectionLimits, ConnectionOptions, Endpoint, spec_of
 from rpcfw.transport import Link
 from rpcfw.wire.frames import (
     CHUNK,
@@ -247,7 +247,7 @@ class Hands:
             name: MethodEntry(number, method.fingerprint, method.places)
             for number, (name, method) in enumerate(spec.methods.items(), 1)
         }
-        hello = Hello(Settings(**settings), {spec.name: (spec.version, methods)})
+        hello = Hello(ConnectionLimits(**settings), {spec.name: (spec.version, methods)})
         address = Endpoint.parse(self.place.address())
         await self.place.memory.listen(address, lambda: self._peer(hello))
         client = rpcfw.connect(
@@ -264,7 +264,7 @@ class Hands:
 
     async def connect(self, server: rpcfw.Server, **settings: int) -> Peer:
         """A client that is a peer."""
-        peer = self._peer(Hello(Settings(**settings)))
+        peer = self._peer(Hello(ConnectionLimits(**settings)))
         await self.place.memory.connect(server.endpoint, lambda: peer)
         await peer.message(lambda m: m.kind == HELLO)
         return peer

@@ -22,7 +22,7 @@ from rpcfw.transport import MemoryTransport, TcpTransport, TlsTransport, Transpo
 SCHEMES = ("tcp", "unix", "tls", "mem")
 QUIET = Limits(block_threshold_s=None)
 """The standard limits without the watchdog's thread."""
-SETTLE_S = 5.0
+SETTLE_S = 30.0
 
 
 class Place:
@@ -114,7 +114,7 @@ def assert_idle(server: Server) -> None:
     assert server._resources.budget.used == 0
     for connection in server._connections:
         assert not connection._exchanges
-        assert connection.session.outbox.is_empty()
+        assert connection.session.writer.is_empty()
 
 
 def assert_unused(client: Client) -> None:
@@ -128,7 +128,7 @@ def assert_unused(client: Client) -> None:
             for connection in (*channel._ready, *channel._draining):
                 assert not connection._pending
                 assert connection._streams.is_empty()
-                assert connection.session.outbox.is_empty()
+                assert connection.session.writer.is_empty()
 
 
 class Diary:

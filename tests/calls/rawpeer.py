@@ -8,7 +8,8 @@ from typing import Any
 
 import msgpack
 
-from rpcfw import Code, RpcError, Server, Settings, spec_of
+from rpcfw import Code, ConnectionLimits, RpcError, Server, spec_of
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import (
     CHUNK,
     END,
@@ -25,11 +26,11 @@ from rpcfw.wire.frames import (
     with_metadata,
 )
 from rpcfw.wire.handshake import Hello
-from rpcfw.wire.reader import SCRATCH_BYTES, Budget, FrameReader
+from rpcfw.wire.reader import SCRATCH_BYTES, FrameReader
 from tests.calls.contract import Contract
 
 SERVICE = spec_of(Contract).name
-PATIENCE_S = 10.0
+PATIENCE_S = 30.0
 
 
 class RawPeer:
@@ -56,10 +57,10 @@ class RawPeer:
         self._methods: dict[str, int] = {}
 
     @classmethod
-    async def connect(cls, server: Server, settings: Settings | None = None) -> RawPeer:
+    async def connect(cls, server: Server, settings: ConnectionLimits | None = None) -> RawPeer:
         """Connect and shake hands."""
         peer = cls(*await asyncio.open_connection(server.endpoint.host, server.endpoint.port))
-        peer.write(Hello(settings or Settings()).pack())
+        peer.write(Hello(settings or ConnectionLimits()).pack())
         hello = await peer.until(lambda f: f[0] == 0)
         methods = Hello.unpack(hello[5]).services[SERVICE][1]
         peer._methods = {name: entry.id for name, entry in methods.items()}

@@ -160,7 +160,7 @@ async def test_fields_that_changed_places_are_not_swapped_silently(here: Place) 
         return Map
 
     stub = here.connect(await here.serve(declare(LongitudeFirst)())).stub(declare(LatitudeFirst))
-    with pytest.raises(RpcError, match=r"the server reads the fields by their places, as lon, lat") as caught:
+    with pytest.raises(RpcError, match=r"the server reads the fields by position, as lon, lat") as caught:
         await stub.look(LatitudeFirst(1.0, 2.0))
     assert (caught.value.code, caught.value.executed) == (Code.FAILED_PRECONDITION, False)
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 import rpcfw
-from rpcfw import Code, ConnectionOptions, RpcError, Settings
+from rpcfw import Code, ConnectionLimits, ConnectionOptions, RpcError
 from tests.calls.place import Place, connection_of, limits, until
 from tests.calls.virtual import now, virtual_time
 
 STREAMS = 8
-SMALL = limits(connection=Settings(max_streams=STREAMS))
+SMALL = limits(connection=ConnectionLimits(max_streams=STREAMS))
 
 
 @rpcfw.service
@@ -172,7 +172,7 @@ class Ends:
     """Tells over which connection it was called."""
 
     async def which(self) -> int:
-        exchange: Any = rpcfw.current_call().exchange
+        exchange: Any = rpcfw.current_call().server_context
         return id(exchange.connection)
 
 

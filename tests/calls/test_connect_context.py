@@ -26,6 +26,8 @@ from tests.calls.contract import Contract, Service
 from tests.calls.place import Place, until
 from tests.calls.virtual import now, virtual_time
 
+pytestmark = pytest.mark.usefixtures("small_heap")
+
 TURNS = 20
 """Turns of the loop in which what is under way comes to its end."""
 

@@ -15,6 +15,7 @@ from rpcfw import CallKind, Client, Code, RpcError, Server
 from rpcfw.connection.datagram import DatagramChannel
 from tests.calls.contract import KINDS, Contract, Service, Step, call
 from tests.calls.place import QUIET
+from tests.seed import seeded_rng
 
 Datagrams = tuple[Service, Server, Client, Contract]
 
@@ -106,7 +107,7 @@ async def test_datagrams_that_are_no_calls_are_passed_over(datagrams: Datagrams)
         bytes(16),
         b"\xff" * 16,
         b"GET / HTTP/1.1\r\n\r\n",
-        os.urandom(1000),
+        seeded_rng().randbytes(1000),
         bytes(60_000),
     ):
         transport.sendto(junk)

@@ -6,13 +6,14 @@ import asyncio
 import math
 import os
 import socket
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 import rpcfw
 from rpcfw import Client, ClusterOptions, RpcError, Server
-from tests.calls.contract import Contract, Service
+from tests.calls.contract import Contract, Service, Step
 from tests.calls.place import Place, connection_of, until
 from tests.calls.virtual import virtual_time
 
@@ -80,7 +81,7 @@ async def test_replies_that_came_before_the_link_was_closed_are_still_read(here:
 
 
 async def test_a_call_that_may_have_run_is_not_repeated(here: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rpcfw.connection.call_path.QUIET_S", math.inf)  # however slow this machine is
+    monkeypatch.setattr("rpcfw.connection.client_requests.QUIET_S", math.inf)  # however slow this machine is
     shop = Shop()
     server = await here.serve(shop)
     client = here.connect(server)
@@ -101,15 +102,47 @@ def test_calls_that_were_never_written_are_made_over_another_connection(size: in
         stub = client.stub(Contract)
         assert await stub.blob(b"x") == b"x"
         connection = connection_of(client)
-        connection.session.outbox.pause()  # as a link does that takes no more
-        connection.session.outbox.congested = False  # the calls are made before that is known
-        connection.session.outbox.batch = 200
+        connection.session.writer.pause()  # as a link does that takes no more
+        connection.session.writer.congested = False  # the calls are made before that is known
+        connection.session.writer.batch = 200
         calls = [asyncio.create_task(stub.blob(bytes([number]) * size)) for number in range(5)]
         await asyncio.sleep(0)
         assert connection.pending == 5
-        connection.session.outbox.pause()
+        connection.session.writer.pause()
         connection.session.abort("the link broke")
         assert [await call for call in calls] == [bytes([number]) * size for number in range(5)]
+        await place.close()
+
+    scenario()
+
+
+@pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
+def test_a_call_whose_stream_was_read_is_not_made_again_with_the_rest_of_it(
+    cluster: ClusterOptions | None,
+) -> None:
+    @virtual_time
+    async def scenario() -> None:
+        place = Place("mem")
+        client = place.connect(await place.serve(Service()), cluster=cluster)
+        stub = client.stub(Contract)
+        await stub.nothing()
+        session = connection_of(client).session
+        session.writer.batch = 200  # so the call is not written at once
+        read: list[int] = []
+
+        async def numbers() -> AsyncIterator[int]:
+            for number in (1, 2, 3):
+                read.append(number)
+                yield number
+
+        call = asyncio.create_task(stub.into(Step.SUCCEED, numbers()))
+        await asyncio.sleep(0)
+        session.writer.pause()  # as a link does that takes no more
+        await until(lambda: read)
+        session.abort("the link broke")
+        with pytest.raises(RpcError, match="the link broke") as caught:
+            await call
+        assert caught.value.executed is False
         await place.close()
 
     scenario()

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 import rpcfw
-from rpcfw import CallKind, Code, Endpoint, Origin, RpcError, Settings
+from rpcfw import CallKind, Code, ConnectionLimits, Endpoint, Origin, RpcError
 from rpcfw.wire.frames import END, HELLO, REQUEST, frame
 from rpcfw.wire.handshake import Hello
 from tests.calls.contract import KINDS, Contract, Service, Step, call
@@ -177,7 +177,7 @@ async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None
     (link,) = server_links(place)
     link.pause_reading()
     stuck = [asyncio.create_task(stub.blob(bytes(MB))) for _ in range(2)]
-    await until(lambda: connection_of(client).session.outbox.congested)
+    await until(lambda: connection_of(client).session.writer.congested)
     began = now()
     with pytest.raises(RpcError, match="took no more bytes before the deadline") as caught:
         await within(stub, 2).nothing()
@@ -195,7 +195,7 @@ async def test_a_deadline_amid_a_large_item_ends_the_call_and_no_other() -> None
     connection = connection_of(client)
     link = cast(Any, connection.session.link)
     reading = asyncio.create_task(call_blobs(within(stub, 2)))
-    while not any(c.session.outbox.congested for server in place.servers for c in server._connections):
+    while not any(c.session.writer.congested for server in place.servers for c in server._connections):
         link.pause_reading()  # the client stops to read: the item stays on its way
         await asyncio.sleep(0)
     await asyncio.sleep(3)
@@ -348,7 +348,7 @@ async def test_a_server_that_drains_says_hello_first_to_a_client_that_has_not_ye
     draining = asyncio.create_task(server.drain(10))
     await asyncio.sleep(1)
     assert not heard
-    link.write(Hello(Settings()).pack())
+    link.write(Hello(ConnectionLimits()).pack())
     await until(lambda: b"the server is shutting down" in heard)
     assert heard[4] == HELLO
     link.close()

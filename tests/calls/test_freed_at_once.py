@@ -12,6 +12,7 @@ from rpcfw import CallKind, with_options
 from tests.calls.conftest import Served
 from tests.calls.contract import Step, call
 
+pytestmark = pytest.mark.usefixtures("small_heap")
 KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.value.replace(" ", "_"))
 TURNS_TO_END = 10
 

@@ -15,12 +15,12 @@ from rpcfw import (
     Call,
     ClusterOptions,
     Code,
+    ConnectionLimits,
     ConnectionOptions,
     Handler,
     Limits,
     Middleware,
     RpcError,
-    Settings,
 )
 from rpcfw.middleware import Bulkhead, ConcurrencyLimit, Failsafe, Retry
 from tests.calls.place import Place, until
@@ -160,7 +160,7 @@ async def test_several_tasks_may_read_one_stream() -> None:
 
 @virtual_time
 async def test_a_stream_that_several_slow_tasks_read_goes_on() -> None:
-    place, small = Place("mem"), Settings(window_bytes=1000)
+    place, small = Place("mem"), ConnectionLimits(window_bytes=1000)
     server = await place.serve(Ticks(), limits=Limits(block_threshold_s=None, connection=small))
     stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Ticks)
 
@@ -206,6 +206,7 @@ def test_a_stream_that_is_closed_does_not_look_complete_to_who_waits(stack: str)
 
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize("end", ["dropped", "broken", "closed"])
+@pytest.mark.usefixtures("small_heap")
 def test_a_stream_whose_wait_was_cut_short_ends_its_call_when_it_is_let_go(end: str, stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
@@ -261,7 +262,7 @@ async def test_waits_cut_short_leave_nothing_behind() -> None:
     for _ in range(50):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(anext(stream), PAUSE_S / 100)
-    assert len(stream._reply._readers._futures) <= 1
+    assert not stream._reply._readers
     await stream.aclose()
     await place.close()
 

@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 import rpcfw
-from rpcfw import Code, ConnectionOptions, Origin, RpcError, Settings
+from rpcfw import Code, ConnectionLimits, ConnectionOptions, Origin, RpcError
 from rpcfw.wire.frames import CHUNK, END, GOAWAY, ITEMS, ONEWAY, REPLY, REQUEST, RESET, frame
 from tests.calls.contract import Contract, Service
 from tests.calls.handpeer import Hands, Message, Peer
@@ -124,7 +124,7 @@ async def test_the_end_of_a_stream_waits_for_its_last_large_message(hands: Hands
 async def test_streams_of_large_messages_both_ways_arrive_whole_and_in_order(place: Place, seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
-    small = Settings(max_frame_bytes=FRAME_BYTES)
+    small = ConnectionLimits(max_frame_bytes=FRAME_BYTES)
     server = await place.serve(Service(), limits=limits(connection=small))
     client = place.connect(server, options=ConnectionOptions(settings=small))
     stub = client.stub(Contract)
@@ -430,7 +430,9 @@ async def test_a_server_that_drains_still_gets_the_large_one_way_call_that_is_on
     place: Place,
 ) -> None:
     service = Service()
-    server = await place.serve(service, limits=limits(connection=Settings(max_frame_bytes=FRAME_BYTES)))
+    server = await place.serve(
+        service, limits=limits(connection=ConnectionLimits(max_frame_bytes=FRAME_BYTES))
+    )
     stub = place.connect(server).stub(Contract)
     await stub.nothing()
     sending = asyncio.create_task(stub.send(bytes(SIZE)))

@@ -9,7 +9,7 @@ import msgpack
 import pytest_asyncio
 
 import rpcfw
-from rpcfw import Code, RpcError, Server, Settings
+from rpcfw import Code, ConnectionLimits, RpcError, Server
 from rpcfw.wire.frames import END, REPLY, REQUEST, RESET, frame, ticks_of
 from tests.calls.place import Diary, Place, limits, until
 from tests.calls.rawpeer import RawPeer
@@ -63,7 +63,7 @@ class Asker:
 
 
 class Open(Protocol):
-    async def __call__(self, settings: Settings | None = None) -> Asker: ...
+    async def __call__(self, settings: ConnectionLimits | None = None) -> Asker: ...
 
 
 @pytest_asyncio.fixture
@@ -71,7 +71,7 @@ async def opened(here: Place) -> AsyncIterator[Open]:
     """Makes askers, each with a server of its own."""
     peers: list[RawPeer] = []
 
-    async def open_asker(settings: Settings | None = None) -> Asker:
+    async def open_asker(settings: ConnectionLimits | None = None) -> Asker:
         service = Givers()
         server = await here.serve(service, limits=limits(max_memory_bytes=BUDGET))
         peers.append(await RawPeer.connect(server, settings))
@@ -100,7 +100,7 @@ async def test_replies_that_fit_one_frame_count_as_well_while_the_peer_reads_not
 
 
 async def test_a_peer_that_takes_huge_frames_gets_no_more_memory_for_that(opened: Open) -> None:
-    asker = await opened(Settings(max_frame_bytes=1 << 30))
+    asker = await opened(ConnectionLimits(max_frame_bytes=1 << 30))
     await asker.ask(MB, ASKED)
     assert not await asker.memory_is_free()
 

@@ -69,7 +69,7 @@ async def test_attempts_to_connect_back_off_and_calls_meanwhile_fail_at_once() -
             assert len(transport.dialled) == attempts
             assert isinstance(channel, Channel)
             assert channel.retry_at > asyncio.get_running_loop().time()
-        wait_s, nominal_s = cast(Any, channel)._retry_at - START_S - now(), min(10.0, 0.1 * 1.6**attempt)
+        wait_s, nominal_s = channel.retry_at - START_S - now(), min(10.0, 0.1 * 1.6**attempt)
         ratios.add(wait_s / nominal_s)
         await asyncio.sleep(wait_s)
     assert all(0.799 <= ratio <= 1.201 for ratio in ratios)
@@ -141,7 +141,7 @@ async def test_used_up_stream_ids_lead_to_another_connection_while_calls_go_on()
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
     used = connection_of(client)
-    used._next_stream = MAX_STREAM_ID
+    used.next_stream = MAX_STREAM_ID
     for _ in range(3):
         await stub.nothing()
     assert connection_of(client) is not used
@@ -241,14 +241,18 @@ def test_keepalive_is_no_more_frequent_than_the_server_bears(least_s: float) -> 
     scenario()
 
 
-@pytest.mark.parametrize(("heartbeat_s", "misses"), [(0.2, 3), (0.5, 2), (0.9, 3)])
-def test_heartbeats_are_no_more_frequent_than_the_server_bears(heartbeat_s: float, misses: int) -> None:
+@pytest.mark.parametrize(("heartbeat_s", "max_missed_heartbeats"), [(0.2, 3), (0.5, 2), (0.9, 3)])
+def test_heartbeats_are_no_more_frequent_than_the_server_bears(
+    heartbeat_s: float, max_missed_heartbeats: int
+) -> None:
     @virtual_time
     async def scenario() -> None:
         place, events = Place("mem"), list[str]()
         server = await place.serve(Service())
         cluster = ClusterOptions(
-            heartbeat_s=heartbeat_s, misses=misses, on_event=lambda event: events.append(event.kind.name)
+            heartbeat_s=heartbeat_s,
+            max_missed_heartbeats=max_missed_heartbeats,
+            on_event=lambda event: events.append(event.kind.name),
         )
         stub = place.connect(server, cluster=cluster).stub(Contract)
         await stub.nothing()

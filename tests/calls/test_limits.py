@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 import rpcfw
-from rpcfw import Code, ConnectionOptions, RpcError, Settings
+from rpcfw import Code, ConnectionLimits, ConnectionOptions, RpcError
 from rpcfw.wire import large
 from rpcfw.wire.frames import (
     CHUNK,
@@ -47,7 +47,7 @@ class Shop:
         self.waiting: asyncio.Task[int] | None = None
         self.peers: list[RawPeer] = []
 
-    async def peer(self, settings: Settings | None = None) -> RawPeer:
+    async def peer(self, settings: ConnectionLimits | None = None) -> RawPeer:
         self.peers.append(await RawPeer.connect(self.server, settings))
         return self.peers[-1]
 

@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 import rpcfw
-from rpcfw import Code, ConnectionOptions, RpcError, Server, Settings
+from rpcfw import Code, ConnectionLimits, ConnectionOptions, RpcError, Server
 from rpcfw.wire import large
 from rpcfw.wire.frames import CHUNK, CREDIT, END, GOAWAY, HEADER, HELLO, ITEMS, MAGIC, REQUEST, RESET, frame
 from tests.calls.place import Diary, Place, limits, until
@@ -91,7 +91,7 @@ class Yard:
 
 
 class Open(Protocol):
-    async def __call__(self, max_memory_bytes: int, connection: Settings | None = None) -> Yard: ...
+    async def __call__(self, max_memory_bytes: int, connection: ConnectionLimits | None = None) -> Yard: ...
 
 
 @pytest_asyncio.fixture
@@ -99,9 +99,9 @@ async def opened(here: Place) -> AsyncIterator[Open]:
     """Opens yards of so much memory."""
     yards: list[Yard] = []
 
-    async def open_yard(max_memory_bytes: int, connection: Settings | None = None) -> Yard:
+    async def open_yard(max_memory_bytes: int, connection: ConnectionLimits | None = None) -> Yard:
         service = Warehouse()
-        allowed = limits(max_memory_bytes=max_memory_bytes, connection=connection or Settings())
+        allowed = limits(max_memory_bytes=max_memory_bytes, connection=connection or ConnectionLimits())
         server = await here.serve(service, limits=allowed)
         yards.append(Yard(here, server, service))
         return yards[-1]
@@ -351,7 +351,7 @@ async def test_a_message_that_is_announced_and_never_sent_costs_next_to_nothing(
     opened: Open, kind: int
 ) -> None:
     size = 100 * MB
-    yard = await opened(10 * MB, Settings(max_message_bytes=size, max_frame_bytes=size))
+    yard = await opened(10 * MB, ConnectionLimits(max_message_bytes=size, max_frame_bytes=size))
     peers = [await yard.peer() for _ in range(5)]
     before = resident_bytes()
     for peer in peers:

@@ -6,16 +6,17 @@ import asyncio
 import contextvars
 import gc
 import weakref
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol, cast
 
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
 
 import rpcfw
 from rpcfw import Code, ObservedCall, Observer, RefusedRequest, RpcError, Side
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.observer import CallCounter
-from rpcfw.telemetry import PrometheusMetrics
+from rpcfw.telemetry import PrometheusMetrics, Tracing
 from tests.calls.place import Place, limits, until
 
 span: contextvars.ContextVar[str] = contextvars.ContextVar("span", default="")
@@ -114,6 +115,10 @@ class Diary(Observer):
         self.refused.append(refused)
 
 
+def traced() -> Observer:
+    return Tracing(TracerProvider())
+
+
 async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here: Place) -> None:
     near, far, shop = Diary(), Diary(), Shopkeeper()
     server = await here.serve(shop, observers=[far])
@@ -182,8 +187,10 @@ async def test_failures_say_how_a_call_ended(here: Place) -> None:
     leaving.cancel()
     await until(lambda: len(far.ended) == 4)
     codes = [Code.UNKNOWN, Code.INTERNAL, Code.DEADLINE_EXCEEDED, Code.CANCELLED]
-    assert [seen.code for seen in far.ended] == codes
     assert [seen.code for seen in near.ended[1::2]] == codes
+    # the client may give up before the server has noticed the deadline itself
+    assert far.ended[2].code in (Code.DEADLINE_EXCEEDED, Code.CANCELLED)
+    assert [seen.code for seen in far.ended if seen is not far.ended[2]] == [*codes[:2], codes[3]]
     assert isinstance(far.ended[0].error, OutOfStock)
     assert isinstance(near.ended[0].error, OutOfStock)
     assert not any(seen.refused for seen in far.ended)
@@ -278,7 +285,7 @@ async def test_an_observer_that_fails_is_logged_and_the_call_goes_on(
 async def test_a_counter_that_fails_is_logged_and_the_call_goes_on(
     here: Place, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rpcfw.quick_looks.QUICK_S", -1.0)  # so that no call is too quick to be told
+    monkeypatch.setattr("rpcfw.observer.QUICK_S", -1.0)  # so that no call is too quick to be told
 
     class Broken(CallCounter):
         def succeeded(self, took_s: float) -> None:
@@ -298,9 +305,10 @@ async def test_a_counter_that_fails_is_logged_and_the_call_goes_on(
     for observer in (Gives, GivesNone):
         server = await here.serve(Shopkeeper(), observers=[observer()])
         stub = here.connect(server, observers=[observer()]).stub(Orders)
-        assert await stub.get(7) == "order 7"
-        with pytest.raises(OutOfStock):
-            await stub.buy("tea")
+        for _ in range(2):
+            assert await stub.get(7) == "order 7"
+            with pytest.raises(OutOfStock):
+                await stub.buy("tea")
         assert server.running == 0
     assert caplog.text.count("the observer") == 4  # each observer of each side once a minute
 
@@ -317,8 +325,13 @@ async def test_an_observer_that_counts_some_methods_is_told_of_each_call_of_the_
     assert near.ended
 
 
-@pytest.mark.parametrize("counted", [False, True])
-async def test_the_errors_of_observed_calls_are_freed_at_once(here: Place, counted: bool) -> None:
+@pytest.mark.parametrize(
+    "observers", [[Observer], [PrometheusMetrics], [traced], [traced, PrometheusMetrics]]
+)
+@pytest.mark.usefixtures("small_heap")
+async def test_the_errors_of_observed_calls_are_freed_at_once(
+    here: Place, observers: list[Callable[[], Observer]]
+) -> None:
     raised: list[weakref.ref[Exception]] = []
 
     def noted(error: Exception) -> Exception:
@@ -333,9 +346,8 @@ async def test_the_errors_of_observed_calls_are_freed_at_once(here: Place, count
             yield "event 0"
             raise noted(RpcError(Code.ABORTED, "why"))
 
-    near, far = (PrometheusMetrics(), PrometheusMetrics()) if counted else (Observer(), Observer())
-    server = await here.serve(Broken(), observers=[far])
-    stub = here.connect(server, observers=[near]).stub(Orders)
+    server = await here.serve(Broken(), observers=[make() for make in observers])
+    stub = here.connect(server, observers=[make() for make in observers]).stub(Orders)
 
     async def fail() -> None:
         try:

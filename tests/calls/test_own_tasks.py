@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextvars import ContextVar
 from typing import Any
 
+import pytest
 import pytest_asyncio
 
 import rpcfw
@@ -50,6 +51,10 @@ class Office:
     async def kept_by_task(self, number: int) -> int:
         return self.kept.setdefault(_task(), number)
 
+    async def with_attribute(self, number: int) -> int:
+        _task().user = getattr(_task(), "user", number)
+        return _task().user
+
     async def with_callback(self, number: int) -> None:
         _task().add_done_callback(lambda _: self.released.append(number))
 
@@ -61,6 +66,11 @@ class Office:
         _task().set_name(f"job {number}")
         await asyncio.sleep(0)
         return _task().get_name()
+
+    async def cancelling(self, number: int) -> None:
+        mine = {task for task in asyncio.all_tasks() if task.get_name().startswith("tests.Contract/")}
+        for task in mine - {_task()}:
+            task.cancel()
 
     async def leaving(self, number: int) -> None:
         async def later() -> int:
@@ -111,8 +121,9 @@ async def test_a_context_variable_set_to_an_equal_value_is_the_next_ones_as_it_w
     assert await asked.replies(asked.send(*["equal"] * 4)) == [True] * 4
 
 
-async def test_what_is_kept_by_a_task_is_the_calls_own(asked: Asked) -> None:
-    numbers = asked.send(*["kept_by_task"] * 4)
+@pytest.mark.parametrize("method", ["kept_by_task", "with_attribute"])
+async def test_what_is_kept_by_a_task_is_the_calls_own(asked: Asked, method: str) -> None:
+    numbers = asked.send(*[method] * 4)
     assert await asked.replies(numbers) == list(numbers)
 
 
@@ -127,6 +138,20 @@ async def test_a_cancellation_that_was_taken_back_hits_nobody_else(asked: Asked)
     await until(lambda: len(asked.office.begun) == 3)
     asked.office.go.set()
     assert await asked.peer.reply(numbers[2]) == "tests.Contract/slow"
+
+
+async def test_calls_are_answered_whose_tasks_were_cancelled_before_they_began(asked: Asked) -> None:
+    (connection,) = asked.server._connections
+    connection.expect_late()  # so that all of them begin in the next turn
+    numbers = asked.send("cancelling", "slow", "quick")
+    assert (await asked.peer.refusal(numbers[1])).code == rpcfw.Code.CANCELLED
+    assert await asked.peer.reply(numbers[2]) == "tests.Contract/quick"
+
+
+async def test_who_cancels_all_tasks_leaves_no_call_unanswered_that_came_with_its_own(asked: Asked) -> None:
+    asked.office.go.set()
+    for number in asked.send("cancelling", *["quick", "cancelling"] * MANY):
+        await asked.peer.reply(number)
 
 
 async def test_a_task_has_the_name_of_its_method_or_what_its_handler_calls_it(asked: Asked) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
+from rpcfw.core import choice
 from rpcfw.testing import Simulation, simulate
 from tests.calls.contract import Contract, Service
 from tests.calls.place import Place
@@ -24,8 +25,9 @@ pytestmark = pytest.mark.both_loops
 
 @pytest.fixture(autouse=True)
 def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on Python 3.11, with any."""
-    monkeypatch.setattr("rpcfw.stub.ASKS_SYSTEM", True)
+    """As on Python 3.11, with any; the compiled core is compiled for one."""
+    if choice.calls is None:
+        monkeypatch.setattr("rpcfw.stub.ASKS_SYSTEM", True)
 
 
 async def used(here: Place) -> Contract:
@@ -110,7 +112,7 @@ import asyncio, os
 import rpcfw, rpcfw.stub
 from tests.calls.contract import Contract, Service
 
-rpcfw.stub.ASKS_SYSTEM = True
+rpcfw.stub.ASKS_SYSTEM |= rpcfw.core.choice.calls is None
 
 async def main():
     async with rpcfw.serve(Service()) as server, rpcfw.connect(server.endpoint) as client:

@@ -170,6 +170,7 @@ def test_a_large_message_that_is_still_arriving_keeps_its_connection(limit: str)
 # failed connects
 
 
+@pytest.mark.usefixtures("small_heap")
 async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(place: Place) -> None:
     server = await place.serve(Service())
     client = place.connect(server, timeout_s=None, middleware=[])
@@ -197,6 +198,7 @@ async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(pl
 # deadlines
 
 
+@pytest.mark.usefixtures("small_heap")
 async def test_a_connection_keeps_nothing_of_the_call_whose_deadline_it_watches(place: Place) -> None:
     client = place.connect(await place.serve(Service()), timeout_s=60)
     assert [len(blob) async for blob in client.stub(Contract).blobs([7])] == [

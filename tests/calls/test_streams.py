@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 
 import rpcfw
-from rpcfw import CallKind, Code, ConnectionOptions, RpcError, Settings
+from rpcfw import CallKind, Code, ConnectionLimits, ConnectionOptions, RpcError
 from rpcfw.wire.frames import END, REPLY, frame
 from tests.calls.conftest import Served
 from tests.calls.contract import Contract, Service, Step, call
 from tests.calls.place import Place, connection_of, limits, until
 
-WINDOW_BYTES = Settings().window_bytes
+WINDOW_BYTES = ConnectionLimits().window_bytes
 BATCH_ITEMS = 64
 QUIET_CALLS = 30
 
@@ -69,7 +69,7 @@ async def test_a_slow_handler_stops_its_caller_and_no_other_call(served: Served)
 
 
 async def test_a_small_window_still_lets_every_item_pass(place: Place) -> None:
-    small = Settings(window_bytes=100)
+    small = ConnectionLimits(window_bytes=100)
     server = await place.serve(Service(), limits=limits(connection=small))
     stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Contract)
     sizes = [0, 1, 99, 100, 101, 5000, 400_000, 0, 7]
@@ -166,6 +166,7 @@ async def test_a_stream_that_its_handler_still_holds_is_closed_all_the_same(plac
     await holding.closed.wait()
 
 
+@pytest.mark.usefixtures("small_heap")
 async def test_a_stream_left_to_the_garbage_collector_is_closed_in_the_handler(served: Served) -> None:
     async for _ in served.stub.flood(10):
         break

@@ -70,6 +70,7 @@ def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOption
 
 
 @virtual_time
+@pytest.mark.usefixtures("small_heap")
 async def test_a_client_that_is_closed_or_was_not_used_is_dropped_without_a_word() -> None:
     place = Place("mem")
     server = await place.serve(Slow())

@@ -55,3 +55,23 @@ def test_the_items_that_fit_are_those_before_the_first_that_does_not():
     batch = encode_value([{"sku": "a"}, {"sku": "b"}, {"sku": 5}, {"sku": "c"}])
     assert fitting_items(plan, batch) == [Line("a"), Line("b")]
     assert fitting_items(plan, b"\xc1") == []
+
+
+@rpcfw.service
+class Numbers(Protocol):
+    def count(self) -> AsyncIterator[int]: ...
+
+
+class Listed(Numbers):
+    async def count(self):
+        return [1, 2]
+
+
+async def test_a_list_in_place_of_a_stream_is_refused_with_the_fix(caplog):
+    async with rpcfw.serve(Listed()) as server, rpcfw.connect(server.endpoint) as client:
+        with pytest.raises(
+            rpcfw.RpcError, match="must be an async iterator, not list; write `async def`"
+        ) as caught:
+            await anext(client.stub(Numbers).count())
+    assert caught.value.code is rpcfw.Code.INTERNAL
+    assert "returned by Listed.count, " in caplog.text

@@ -17,6 +17,7 @@ from tests.calls.place import Place, assert_idle, assert_unused, connection_of, 
 
 LARGE_BYTES = 100_000
 METHODS = spec_of(Contract).methods
+pytestmark = pytest.mark.usefixtures("small_heap")
 WAY = pytest.mark.parametrize("kind", [CallKind.SERVER_STREAM, CallKind.BIDIRECTIONAL], ids=["out", "both"])
 
 
@@ -155,11 +156,11 @@ def test_a_stream_dropped_between_two_runs_of_its_loop_is_given_up_on_both_sides
 
     async def ask_and_pause() -> AsyncIterator[Any]:
         server = await place.serve(Service())
-        client = place.connect(server, middleware=[], options=ConnectionOptions(spin_turns=10))
+        client = place.connect(server, middleware=[], options=ConnectionOptions(busy_poll_turns=10))
         stream = await ask(client, "out", Step.WAIT)
         for _ in range(3):
             await client.stub(Contract).nothing()
-        client._shared.resources.spin._record.pause = 0  # the next write would begin to look out for frames
+        client._shared.resources.poller._record.pause = 0  # the next write would begin to look out for frames
         return stream
 
     with asyncio.Runner() as runner:

@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 from rpcfw.cli.main import app
 
 RPCFW = [sys.executable, "-m", "rpcfw"]
-TIMEOUT_S = 20.0
+TIMEOUT_S = 40.0
 """Only a hang takes so long."""
 SETTLE_S = 5.0
 """For workers to end after their supervisor."""
@@ -231,7 +231,7 @@ class Running:
         self.process = subprocess.Popen(
             arguments,
             cwd=folder,
-            env={**os.environ, **environment},
+            env={**os.environ, "PYTHONFAULTHANDLER": "1", **environment},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -251,11 +251,21 @@ class Running:
 
     def wait_for(self, text: str) -> str:
         """The next line that holds the text."""
-        while (line := self._queue.get(timeout=TIMEOUT_S)) is not None:
+        while (line := self._next_line()) is not None:
             self.lines.append(line)
             if text in line:
                 return line
         pytest.fail(f"ended without saying {text!r}:\n" + "\n".join(self.lines))
+
+    def _next_line(self) -> str | None:
+        """None at the end. A process that says nothing for long shows where it hangs."""
+        try:
+            return self._queue.get(timeout=TIMEOUT_S)
+        except queue.Empty:
+            self.signal(signal.SIGABRT)  # faulthandler writes the tracebacks
+            self._reader.join(SETTLE_S)
+            said = "\n".join([*self.lines, *self._rest()])
+            pytest.fail(f"said nothing for {TIMEOUT_S:g} s:\n{said}")
 
     def serving(self) -> tuple[str, int]:
         """The endpoint and the pid of the next line that tells of serving."""
@@ -277,7 +287,7 @@ class Running:
     def code(self) -> int:
         """Wait for the end of the process and of all that share its output. Returns the exit code."""
         code = self.process.wait(TIMEOUT_S)
-        while (line := self._queue.get(timeout=TIMEOUT_S)) is not None:
+        while (line := self._next_line()) is not None:
             self.lines.append(line)
         self._queue.put(None)
         return code

@@ -63,5 +63,5 @@ def test_when_nobody_is_at_the_default_it_is_said_how_to_name_another(
     monkeypatch.setattr("rpcfw.cli.access.DEFAULT_ENDPOINT", nobody)
     done = rpcfw("list")
     assert done.code == 3
-    assert done.err.endswith("; no server was named, do so by -e URL\n")
+    assert done.err.endswith("; name a server with -e URL\n")
     assert "was named" not in rpcfw("list", nobody).err

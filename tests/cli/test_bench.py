@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from rpcfw.cli.bench import _so_far
-from rpcfw.cli.generator import Target
+from rpcfw.cli.generator import BenchTarget
 from rpcfw.cli.load import Plan
-from rpcfw.cli.report import Report
-from rpcfw.cli.tally import Tally
+from rpcfw.cli.report import BenchReport
+from rpcfw.cli.results import Results
 from tests.cli.conftest import Done, Rpcfw, Start, processes
 
 COUNTER = """
@@ -346,14 +346,14 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
         (["shop.Counter.add", "[1]", "--interface", "Counter"], 2, "write module:Class"),
         (["rpcfw.Health.check", "--interface", "counter:Counter"], 2, "name the class of rpcfw.Health"),
         (["shop.Counter.total"], 2, "takes a stream, and rpcfw bench sends none; it can call add, made"),
-        (["shop.Counter.tell", "what=x"], 2, "is one-way: no reply comes"),
+        (["shop.Counter.tell", "what=x"], 2, "is one-way: without a reply"),
         (["shop.Counter.add", "[1]", "-m", "x"], 2, "--metadata 'x' is not key=value"),
         (["shop.Counter.add", "[1]", "-p", "9", "-n", "8"], 2, "--processes 9 is more than --in-flight 8"),
         (["shop.Counter.add", "[1]", "-p", "9", "-c", "8"], 2, "--processes 9 is more than --calls 8"),
         (["shop.Counter.add", "[1]", "--rate", "fast"], 2, "'fast'"),
     ],
 )
-def test_what_cannot_be_called_is_told_with_the_mend(
+def test_what_cannot_be_called_is_told_with_the_fix(
     bench: Bench, arguments: list[str], code: int, said: str
 ) -> None:
     done = bench(*arguments)
@@ -411,14 +411,14 @@ def test_a_server_that_goes_away_meanwhile_is_an_error_of_the_calls(
 # ------------------------------------------------------------------------------------------ the report by itself
 
 
-def reported(plan: Plan, change: Callable[[Tally], None], count: int = 1) -> Report:
-    tally = Tally(elapsed_s=2.0)
+def reported(plan: Plan, change: Callable[[Results], None], count: int = 1) -> BenchReport:
+    results = Results(elapsed_s=2.0)
     for _ in range(100):
-        tally.latencies.record(0.001)
-    change(tally)
+        results.latencies.record(0.001)
+    change(results)
     schema = {"service": "shop.Orders", "methods": {}, "definitions": {}}
-    target = Target("tcp://127.0.0.1:7000", schema, "get", {}, {})
-    return Report(target, plan, count, 0.0, tally, False)
+    target = BenchTarget("tcp://127.0.0.1:7000", schema, "get", {}, {})
+    return BenchReport(target, plan, count, 0.0, results, False)
 
 
 @pytest.mark.parametrize(
@@ -428,7 +428,7 @@ def reported(plan: Plan, change: Callable[[Tally], None], count: int = 1) -> Rep
 def test_a_client_that_used_up_its_processor_is_told_to_be_the_limit(
     in_flight: int, processes: int, cpu_s: float, limit: bool
 ) -> None:
-    report = reported(Plan(in_flight), lambda tally: setattr(tally, "cpu_s", cpu_s), processes)
+    report = reported(Plan(in_flight), lambda results: setattr(results, "cpu_s", cpu_s), processes)
     assert report.as_data()["client_was_the_limit"] is limit
     assert (f"The client itself was the limit: the server may be faster; try --processes {2 * processes}."
             in report.as_text()) is limit  # fmt: skip
@@ -436,18 +436,18 @@ def test_a_client_that_used_up_its_processor_is_told_to_be_the_limit(
 
 @pytest.mark.parametrize(("elapsed_s", "limit"), [(0.2, False), (0.3, True)])
 def test_a_run_that_is_soon_over_tells_no_limit(elapsed_s: float, limit: bool) -> None:
-    def change(tally: Tally) -> None:
-        tally.elapsed_s = tally.cpu_s = elapsed_s
+    def change(results: Results) -> None:
+        results.elapsed_s = results.cpu_s = elapsed_s
 
     assert reported(Plan(64), change).as_data()["client_was_the_limit"] is limit
 
 
 @pytest.mark.parametrize(("late", "limit"), [(9, False), (11, True)])
 def test_a_client_that_is_behind_its_schedule_is_told_to_be_the_limit(late: int, limit: bool) -> None:
-    def change(tally: Tally) -> None:
-        tally.cpu_s = 2.0  # it waits awake: that says nothing
+    def change(results: Results) -> None:
+        results.cpu_s = 2.0  # it waits awake: that says nothing
         for number in range(100):
-            tally.delays.record(0.002 if number < late else 0.00001)
+            results.delays.record(0.002 if number < late else 0.00001)
 
     report = reported(Plan(10_000, rate=50), change)
     assert report.as_data()["client_was_the_limit"] is limit
@@ -456,9 +456,9 @@ def test_a_client_that_is_behind_its_schedule_is_told_to_be_the_limit(late: int,
 
 
 def test_the_rows_of_the_histogram_are_the_calls_by_latency() -> None:
-    def change(tally: Tally) -> None:
+    def change(results: Results) -> None:
         for latency_s in [0.0101] * 40 + [0.1] * 10:
-            tally.latencies.record(latency_s)
+            results.latencies.record(latency_s)
 
     bars = reported(Plan(1), change).as_text().split("\n\n")[3].splitlines()
     assert [re.sub(" +", " ", row) for row in (bars[0], bars[5], bars[9])] == [
@@ -470,9 +470,9 @@ def test_the_rows_of_the_histogram_are_the_calls_by_latency() -> None:
 
 
 def test_progress_shows_calls_rate_p99_and_errors() -> None:
-    tally = Tally(elapsed_s=4.0)
-    assert _so_far(tally) == "4 s: 0 calls, 0/s, p99 -, errors 0"
+    results = Results(elapsed_s=4.0)
+    assert _so_far(results) == "4 s: 0 calls, 0/s, p99 -, errors 0"
     for _ in range(4000):
-        tally.latencies.record(0.25)
-    tally.fail(ValueError("x"), 0.1)
-    assert _so_far(tally) == "4 s: 4,001 calls, 1,000/s, p99 250 ms, errors 1"
+        results.latencies.record(0.25)
+    results.fail(ValueError("x"), 0.1)
+    assert _so_far(results) == "4 s: 4,001 calls, 1,000/s, p99 250 ms, errors 1"

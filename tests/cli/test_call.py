@@ -78,6 +78,7 @@ def test_arguments_come_as_an_object_from_an_option_or_stdin_and_pairs_win(at_sh
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("locale", ["C.utf8", "POSIX"])
+@pytest.mark.slow
 def test_stdin_is_decoded_by_its_mark_and_never_by_the_locale(shop: str, encoding: str, locale: str) -> None:
     environment = {"LC_ALL": locale, "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "RPCFW_ENDPOINT": shop}
 
@@ -154,7 +155,7 @@ def test_a_stream_of_text_whose_first_line_is_json_is_json(at_shop: Rpcfw) -> No
     mixed = at_shop("call", "shop.Orders.echo", stdin='"a"\nb\n')
     assert mixed.code == 2
     assert "line 2 of stdin is not JSON" in mixed.err
-    assert "--raw-input takes each line as it is" in mixed.err
+    assert "--raw-input sends each line as text" in mixed.err
 
 
 def test_items_and_messages_come_from_files(at_shop: Rpcfw, folder: Path) -> None:
@@ -230,7 +231,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         ),
         (["shop.Orders.get", "7"], "'7' is not key=value; write order_id=7; the method is get("),
         (["shop.Orders.get", "color", "red"], "'color' is not key=value; write color=VALUE"),
-        (["shop.Orders.get", "tcp://127.0.0.1:1"], "the server stands before the method, or after -e"),
+        (["shop.Orders.get", "tcp://127.0.0.1:1"], "the server goes before the method, or after -e"),
         (["shop.Orders.get", "order_id=x"], "order_id='x' is not int"),
         (["shop.Orders.get", "order=7"], "no parameter 'order'"),
         (["shop.Orders.upload", "items=[]"], "read from stdin"),
@@ -263,7 +264,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         ),
     ],
 )
-def test_wrong_usage_is_told_with_the_mend_and_exits_with_2(
+def test_wrong_usage_is_told_with_the_fix_and_exits_with_2(
     at_shop: Rpcfw, arguments: list[str], said: str
 ) -> None:
     done = at_shop("call", *arguments)

@@ -38,7 +38,7 @@ def test_files_are_written_told_and_up_to_date_afterwards(rpcfw: Rpcfw, folder: 
     assert rpcfw("gen", "stock.py", "-o", "stubs", "--check") == rpcfw("gen", "stock.py", "-o", "stubs")
 
 
-def test_stale_files_exit_with_5_and_are_told_with_the_command_that_mends_them(
+def test_stale_files_exit_with_5_and_are_told_with_the_command_that_fixes_them(
     rpcfw: Rpcfw, folder: Path
 ) -> None:
     rpcfw("gen", "stock.py", "-o", "stubs")

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 import rpcfw
-from rpcfw.cli.generator import GRACE_S, Generator, Target
+from rpcfw.cli.generator import GRACE_S, BenchTarget, Generator
 from rpcfw.cli.load import Plan
-from rpcfw.cli.tally import Tally
+from rpcfw.cli.results import Results
 from rpcfw.client import DEFAULT_TIMEOUT_S
 from rpcfw.interface import service_schema
 from rpcfw.testing import Host, Simulation, simulate
@@ -52,17 +52,17 @@ class LoopClock:
         await asyncio.sleep(seconds)
 
 
-def measured(method: str, timeout_s: float | None = None) -> tuple[float, Tally]:
-    """Four calls in flight for 2 s after a warm-up of 1 s: how long the warm-up took, and the tally."""
+def measured(method: str, timeout_s: float | None = None) -> tuple[float, Results]:
+    """Four calls in flight for 2 s after a warm-up of 1 s: how long the warm-up took, and the results."""
 
     async def clocks(host: Host) -> None:
         async with rpcfw.serve(Clocks(), listen="tcp://0.0.0.0:7000") as server:
             await server.wait_closed()
 
-    async def scenario(simulation: Simulation) -> tuple[float, Tally]:
+    async def scenario(simulation: Simulation) -> tuple[float, Results]:
         simulation.host("clocks", clocks)
         schema = service_schema(rpcfw.spec_of(Clocks))
-        target = Target("tcp://clocks:7000", schema, method, {}, {}, timeout_s)
+        target = BenchTarget("tcp://clocks:7000", schema, method, {}, {}, timeout_s)
         clock = LoopClock()
         async with Generator(target, Plan(4, seconds=2), clock) as generator:
             began = clock.now()
@@ -75,11 +75,11 @@ def measured(method: str, timeout_s: float | None = None) -> tuple[float, Tally]
 
 @pytest.mark.parametrize(("method", "items"), [("ticks", 4 * 10 * (2 + GRACE_S)), ("silent", 0)])
 def test_a_stream_that_does_not_end_is_given_up_and_its_items_count(method: str, items: float) -> None:
-    warmed_s, tally = measured(method)
+    warmed_s, results = measured(method)
     assert warmed_s == pytest.approx(1.0, abs=0.1)
-    assert tally.elapsed_s == pytest.approx(2 + GRACE_S, abs=0.1)
-    assert (tally.calls, tally.unfinished) == (0, 4)
-    assert tally.items == pytest.approx(items, abs=8)
+    assert results.elapsed_s == pytest.approx(2 + GRACE_S, abs=0.1)
+    assert (results.calls, results.unfinished) == (0, 4)
+    assert results.items == pytest.approx(items, abs=8)
 
 
 @pytest.mark.parametrize(
@@ -95,8 +95,8 @@ def test_a_stream_that_does_not_end_is_given_up_and_its_items_count(method: str,
 def test_a_call_with_a_deadline_ends_by_it_and_is_an_error(
     method: str, timeout_s: float | None, ends_s: float
 ) -> None:
-    warmed_s, tally = measured(method, timeout_s)
+    warmed_s, results = measured(method, timeout_s)
     assert warmed_s == pytest.approx(1.0, abs=0.1), "the warm-up waits for nothing"
-    assert tally.elapsed_s == pytest.approx(ends_s, abs=0.1)
-    assert tally.unfinished == 0
-    assert list(tally.errors) == ["DEADLINE_EXCEEDED"]
+    assert results.elapsed_s == pytest.approx(ends_s, abs=0.1)
+    assert results.unfinished == 0
+    assert list(results.errors) == ["DEADLINE_EXCEEDED"]

@@ -10,6 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from rpcfw.cli.histogram import MAX_RELATIVE_ERROR, Histogram
+from tests.seed import seeded_rng
 
 PERCENTS = (0, 1, 25, 50, 75, 90, 95, 99, 99.9, 99.99, 100)
 
@@ -40,9 +41,7 @@ SHAPES: dict[str, Callable[[random.Random], float]] = {
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("count", [1, 2, 1000, 5003])
 def test_percentiles_are_exact_to_three_digits(shape: str, count: int) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     values = [SHAPES[shape](rng) for _ in range(count)]
     histogram = recorded(values)
     ordered = sorted(values)
@@ -56,9 +55,7 @@ def test_percentiles_are_exact_to_three_digits(shape: str, count: int) -> None:
 
 
 def test_a_merged_histogram_is_that_of_all_values() -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     parts = [[rng.expovariate(1000) for _ in range(rng.randrange(300))] for _ in range(5)]
     merged = Histogram()
     for part in parts:
@@ -70,9 +67,7 @@ def test_a_merged_histogram_is_that_of_all_values() -> None:
 
 
 def test_memory_depends_on_the_range_and_not_on_the_count() -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     histogram = recorded([2.0 ** rng.uniform(-10, -8) for _ in range(50_000)])
     buckets = list(histogram.buckets())
     assert len(buckets) <= 2 * 1024

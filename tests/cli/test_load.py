@@ -11,10 +11,10 @@ import pytest
 import rpcfw
 from rpcfw.cli.histogram import MAX_RELATIVE_ERROR
 from rpcfw.cli.load import Clock, Load, Plan, share
-from rpcfw.cli.tally import MAX_ERRORS, OTHER_ERRORS, Tally, merged
+from rpcfw.cli.results import MAX_ERRORS, OTHER_ERRORS, Results, merged
 from rpcfw.testing import run
 
-Call = Callable[[Tally], Awaitable[object]]
+Call = Callable[[Results], Awaitable[object]]
 
 
 class LoopClock:
@@ -30,10 +30,10 @@ class LoopClock:
 class Endless:
     """A stream that yields an item ten times a second, and never ends."""
 
-    async def call(self, tally: Tally) -> None:
+    async def call(self, results: Results) -> None:
         while True:
             await asyncio.sleep(0.1)
-            tally.items += 1
+            results.items += 1
 
 
 class Recorder:
@@ -44,25 +44,25 @@ class Recorder:
         self._takes_s = takes_s
         self._zero = asyncio.get_running_loop().time()
 
-    async def call(self, tally: Tally) -> None:
+    async def call(self, results: Results) -> None:
         now = asyncio.get_running_loop().time() - self._zero
         self.began.append(now)
         await asyncio.sleep(self._takes_s(now))
 
 
-async def loaded(call: Call, plan: Plan, clock: Clock | None = None) -> Tally:
+async def loaded(call: Call, plan: Plan, clock: Clock | None = None) -> Results:
     load = Load(call, plan, clock or LoopClock())
     await load.run()
-    return load.tally
+    return load.results
 
 
 def test_a_closed_loop_keeps_so_many_calls_in_flight() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.1)
-        tally = await loaded(recorder.call, Plan(4, seconds=9.95))
-        assert tally.latencies.count == tally.calls == 400
-        assert tally.elapsed_s == pytest.approx(10.0)
-        assert tally.latencies.percentile(99) == pytest.approx(0.1, rel=MAX_RELATIVE_ERROR)
+        results = await loaded(recorder.call, Plan(4, seconds=9.95))
+        assert results.latencies.count == results.calls == 400
+        assert results.elapsed_s == pytest.approx(10.0)
+        assert results.latencies.percentile(99) == pytest.approx(0.1, rel=MAX_RELATIVE_ERROR)
         assert recorder.began == pytest.approx([n // 4 * 0.1 for n in range(400)])
 
     run(main)
@@ -72,8 +72,8 @@ def test_a_closed_loop_keeps_so_many_calls_in_flight() -> None:
 def test_a_closed_loop_ends_after_exactly_so_many_calls(in_flight: int, calls: int) -> None:
     async def main() -> None:
         recorder = Recorder(lambda now: 0.1 + now / 10)
-        tally = await loaded(recorder.call, Plan(in_flight, calls=calls))
-        assert len(recorder.began) == tally.calls == calls
+        results = await loaded(recorder.call, Plan(in_flight, calls=calls))
+        assert len(recorder.began) == results.calls == calls
 
     run(main)
 
@@ -81,13 +81,13 @@ def test_a_closed_loop_ends_after_exactly_so_many_calls(in_flight: int, calls: i
 def test_an_open_loop_begins_calls_at_their_times_however_long_they_take() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 7.0)
-        tally = await loaded(recorder.call, Plan(1000, rate=20, seconds=10))
+        results = await loaded(recorder.call, Plan(1000, rate=20, seconds=10))
         assert recorder.began == pytest.approx([number / 20 for number in range(200)])
-        assert tally.calls == 200
-        assert tally.latencies.min == pytest.approx(7.0)
-        assert tally.latencies.max == pytest.approx(7.0)
-        assert tally.delays.max < 1e-6
-        assert tally.elapsed_s == pytest.approx(199 / 20 + 7)
+        assert results.calls == 200
+        assert results.latencies.min == pytest.approx(7.0)
+        assert results.latencies.max == pytest.approx(7.0)
+        assert results.delays.max < 1e-6
+        assert results.elapsed_s == pytest.approx(199 / 20 + 7)
 
     run(main)
 
@@ -95,12 +95,12 @@ def test_an_open_loop_begins_calls_at_their_times_however_long_they_take() -> No
 def test_the_open_loop_counts_a_stall_of_the_server_for_all_calls_that_were_due() -> None:
     async def main() -> None:
         recorder = Recorder(lambda now: 4.0 - now if 2.0 <= now < 4.0 else 0.001)
-        tally = await loaded(recorder.call, Plan(1000, rate=10, seconds=10))
+        results = await loaded(recorder.call, Plan(1000, rate=10, seconds=10))
         # those due at 2.0, 2.1 ... 3.9 waited 2.0, 1.9 ... 0.1 s: a fifth of all, evenly spread
-        assert tally.latencies.percentile(79.9) == pytest.approx(0.001, rel=MAX_RELATIVE_ERROR)
+        assert results.latencies.percentile(79.9) == pytest.approx(0.001, rel=MAX_RELATIVE_ERROR)
         for late in range(1, 21):
             percent = 80 + late
-            assert tally.latencies.percentile(percent) == pytest.approx(late / 10, rel=MAX_RELATIVE_ERROR)
+            assert results.latencies.percentile(percent) == pytest.approx(late / 10, rel=MAX_RELATIVE_ERROR)
 
     run(main)
 
@@ -121,10 +121,10 @@ class Pausing(LoopClock):
 def test_what_the_client_itself_is_late_counts_from_the_intended_beginning() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.01)
-        tally = await loaded(recorder.call, Plan(1000, rate=10, seconds=10), Pausing(at=5.0, seconds=1.0))
-        assert tally.calls == len(recorder.began) == 100
-        assert tally.delays.max == pytest.approx(1.0)
-        assert tally.latencies.max == pytest.approx(1.01)
+        results = await loaded(recorder.call, Plan(1000, rate=10, seconds=10), Pausing(at=5.0, seconds=1.0))
+        assert results.calls == len(recorder.began) == 100
+        assert results.delays.max == pytest.approx(1.0)
+        assert results.latencies.max == pytest.approx(1.01)
         assert [began for began in recorder.began if 4.95 < began < 6.05] == pytest.approx([6.0] * 11)
         assert recorder.began[-1] == pytest.approx(9.9)  # back on schedule
 
@@ -134,9 +134,9 @@ def test_what_the_client_itself_is_late_counts_from_the_intended_beginning() -> 
 def test_the_open_loop_tells_what_it_could_not_start() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.95)
-        tally = await loaded(recorder.call, Plan(3, rate=10, seconds=2))
+        results = await loaded(recorder.call, Plan(3, rate=10, seconds=2))
         assert recorder.began == pytest.approx([0.0, 0.1, 0.2, 1.0, 1.1, 1.2])
-        assert (tally.calls, tally.not_started) == (6, 14)
+        assert (results.calls, results.not_started) == (6, 14)
 
     run(main)
 
@@ -169,9 +169,9 @@ def test_shared_schedules_interleave() -> None:
     async def main() -> None:
         recorder = Recorder()
         plans = share(Plan(16, rate=10, seconds=2), 4)
-        tally = merged(await asyncio.gather(*(loaded(recorder.call, plan) for plan in plans)))
+        results = merged(await asyncio.gather(*(loaded(recorder.call, plan) for plan in plans)))
         assert sorted(recorder.began) == pytest.approx([number / 10 for number in range(20)])
-        assert tally.calls == 20
+        assert results.calls == 20
 
     run(main)
 
@@ -181,7 +181,7 @@ def test_a_load_that_is_stopped_counts_what_was_in_progress_as_unfinished(plan: 
     async def main() -> None:
         began: list[float] = []
 
-        async def call(tally: Tally) -> None:
+        async def call(results: Results) -> None:
             began.append(asyncio.get_running_loop().time())
             await asyncio.sleep(100 if len(began) > 3 else 0.01)
 
@@ -190,9 +190,9 @@ def test_a_load_that_is_stopped_counts_what_was_in_progress_as_unfinished(plan: 
         await asyncio.sleep(1.6)
         load.stop()
         await running
-        assert load.tally.calls == 3
-        assert load.tally.unfinished == len(began) - 3 > 0
-        assert load.tally.elapsed_s == pytest.approx(1.6, abs=0.3)
+        assert load.results.calls == 3
+        assert load.results.unfinished == len(began) - 3 > 0
+        assert load.results.elapsed_s == pytest.approx(1.6, abs=0.3)
         assert len(asyncio.all_tasks()) == 1
 
     run(main)
@@ -206,7 +206,7 @@ def test_an_open_loop_that_is_stopped_or_refused_does_not_wait_for_the_next_call
         await asyncio.sleep(1.0)
         load.stop()
         await running
-        assert (load.tally.calls, load.tally.unfinished) == (1, 0)
+        assert (load.results.calls, load.results.unfinished) == (1, 0)
         refusal = rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, "no")
         with pytest.raises(rpcfw.RpcError, match="no"):
             await loaded(Failing([refusal]).call, Plan(8, rate=0.001, calls=10))
@@ -235,10 +235,10 @@ def test_calls_that_do_not_end_are_given_up_after_the_grace(plan: Plan) -> None:
     async def main() -> None:
         load = Load(Endless().call, plan, LoopClock(), grace_s=3.0)
         await load.run()
-        tally = load.tally
-        assert (tally.calls, tally.unfinished) == (0, 4)
-        assert tally.elapsed_s == pytest.approx(5.0, abs=0.05)
-        assert tally.items == pytest.approx(4 * 50, abs=4)
+        results = load.results
+        assert (results.calls, results.unfinished) == (0, 4)
+        assert results.elapsed_s == pytest.approx(5.0, abs=0.05)
+        assert results.items == pytest.approx(4 * 50, abs=4)
         assert len(asyncio.all_tasks()) == 1
 
     run(main)
@@ -249,7 +249,7 @@ def test_calls_that_end_within_the_grace_are_waited_for(plan: Plan) -> None:
     async def main() -> None:
         load = Load(Recorder(lambda _: 3.4).call, plan, LoopClock(), grace_s=3.0)
         await load.run()
-        assert (load.tally.calls, load.tally.unfinished) == (4, 0)
+        assert (load.results.calls, load.results.unfinished) == (4, 0)
 
     run(main)
 
@@ -258,7 +258,7 @@ def test_without_seconds_the_last_call_is_waited_for_however_long() -> None:
     async def main() -> None:
         load = Load(Recorder(lambda _: 1000.0).call, Plan(2, calls=4), LoopClock(), grace_s=1.0)
         await load.run()
-        assert (load.tally.calls, load.tally.unfinished) == (4, 0)
+        assert (load.results.calls, load.results.unfinished) == (4, 0)
 
     run(main)
 
@@ -269,7 +269,7 @@ class Failing:
 
     errors: list[Exception | None]
 
-    async def call(self, tally: Tally) -> None:
+    async def call(self, results: Results) -> None:
         await asyncio.sleep(0.25)
         error = self.errors.pop(0) if len(self.errors) > 1 else self.errors[0]
         if error is not None:
@@ -287,11 +287,11 @@ def test_errors_are_counted_by_code_or_name_with_an_example_each() -> None:
             rpcfw.RpcError(rpcfw.Code.INTERNAL, "first"),
             rpcfw.RpcError(rpcfw.Code.INTERNAL, "second"),
         ]
-        tally = await loaded(Failing([*errors, SoldOut("tea"), None]).call, Plan(1, calls=8))
-        assert (tally.calls, tally.failed, tally.latencies.count) == (8, 3, 5)
-        told = {name: (failures.count, failures.example) for name, failures in tally.errors.items()}
+        results = await loaded(Failing([*errors, SoldOut("tea"), None]).call, Plan(1, calls=8))
+        assert (results.calls, results.failed, results.latencies.count) == (8, 3, 5)
+        told = {name: (failures.count, failures.example) for name, failures in results.errors.items()}
         assert told == {"INTERNAL": (2, "first"), "SoldOut": (1, "sku='tea'")}
-        assert tally.errors["INTERNAL"].total_s == pytest.approx(0.5)
+        assert results.errors["INTERNAL"].total_s == pytest.approx(0.5)
 
     run(main)
 
@@ -313,19 +313,19 @@ def test_a_first_call_that_is_refused_as_all_would_be_ends_the_load(plan: Plan) 
 
 def test_calls_that_cannot_even_be_sent_are_not_made_as_fast_as_they_fail() -> None:
     async def main() -> None:
-        async def call(tally: Tally) -> None:
+        async def call(results: Results) -> None:
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "nobody there", executed=False)
 
-        tally = await loaded(call, Plan(2, seconds=1))
-        assert 10 <= tally.failed <= 300
+        results = await loaded(call, Plan(2, seconds=1))
+        assert 10 <= results.failed <= 300
 
     run(main)
 
 
 def test_so_many_different_errors_are_told_apart() -> None:
-    tally = Tally()
+    results = Results()
     for number in range(MAX_ERRORS + 5):
-        tally.fail(type(f"Error{number}", (Exception,), {})("x"), 0.0)
-    assert len(tally.errors) == MAX_ERRORS + 1
-    assert tally.errors[OTHER_ERRORS].count == 5
-    assert merged([tally, tally]).failed == 2 * (MAX_ERRORS + 5)
+        results.fail(type(f"Error{number}", (Exception,), {})("x"), 0.0)
+    assert len(results.errors) == MAX_ERRORS + 1
+    assert results.errors[OTHER_ERRORS].count == 5
+    assert merged([results, results]).failed == 2 * (MAX_ERRORS + 5)

@@ -111,7 +111,7 @@ def test_help_needs_neither_the_generator_nor_the_engines_of_commands() -> None:
         import sys
         import rpcfw.cli.main
         heavy = {"rpcfw_codegen", "uvloop", "pydantic", "orjson", "rpcfw.cli.run", "rpcfw.cli.call", "rich.table"}
-        heavy |= {"aiohttp", "rich.live", "zeroconf", "rpcfw.cli.services", "rpcfw.cli.reach", "rpcfw.probes"}
+        heavy |= {"aiohttp", "rich.live", "zeroconf", "rpcfw.cli.services", "rpcfw.cli.targets", "rpcfw.probes"}
         heavy |= {"rpcfw.cli.bench", "rpcfw.cli.load"}
         print(sorted(heavy & set(sys.modules)))
     """

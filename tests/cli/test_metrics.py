@@ -6,6 +6,7 @@ import asyncio
 import re
 import signal
 import urllib.request
+from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -19,6 +20,11 @@ class Orders:
     async def nothing(self) -> None: ...
 
 
+@rpcfw.service("shop.Front")
+class Front:
+    async def hello(self) -> None: ...
+
+
 def calls_by_worker(url: str) -> dict[str, float]:
     """How many calls of `nothing` each worker has served."""
     with urllib.request.urlopen(url, timeout=TIMEOUT_S) as reply:
@@ -30,6 +36,33 @@ def calls_by_worker(url: str) -> dict[str, float]:
         if sample.name == "rpc_server_call_duration_seconds_count"
         and sample.labels["rpc_method"] == "shop.Orders/nothing"
     }
+
+
+CALLING = """
+import contextlib
+
+import rpcfw
+from rpcfw.telemetry import PrometheusMetrics
+from shop import Orders
+
+
+@rpcfw.service("shop.Front")
+class Front:
+    def __init__(self, shop):
+        self.shop = shop
+
+    async def hello(self) -> None:
+        await self.shop.nothing()
+
+
+@contextlib.asynccontextmanager
+async def create():
+    async with (
+        rpcfw.serve(Orders()) as behind,
+        rpcfw.connect(behind.endpoint, observers=[PrometheusMetrics()]) as client,
+    ):
+        yield rpcfw.serve(Front(client.stub(Orders)))
+"""
 
 
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
@@ -54,6 +87,23 @@ async def test_the_page_has_right_totals(start: Start, workers: tuple[str, ...])
     assert set(served) == ({"1", "2"} if workers else {""})
     running.signal(signal.SIGTERM)
     assert await asyncio.to_thread(running.code) == 0
+
+
+async def test_the_page_includes_calls_that_the_program_makes(start: Start, folder: Path) -> None:
+    (folder / "front.py").write_text(CALLING)
+    running = await asyncio.to_thread(
+        start, "run", "front.py:create", "--listen", "tcp://127.0.0.1:0", "--metrics", "127.0.0.1:0"
+    )
+    found = re.search(r"metrics: (http://\S+/metrics)", running.wait_for("metrics: "))
+    assert found
+    endpoint, _ = running.serving()
+    async with rpcfw.connect(endpoint) as client:
+        await client.stub(Front).hello()
+    text = await asyncio.to_thread(
+        lambda: urllib.request.urlopen(found[1], timeout=TIMEOUT_S).read().decode()
+    )
+    (made,) = re.findall(r'rpc_client_call_duration_seconds_count{.*"shop.Orders/nothing".*} (.*)', text)
+    assert float(made) == 1
 
 
 def test_a_wrong_address_is_told(start: Start) -> None:

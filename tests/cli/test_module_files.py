@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import rpcfw as library
-from rpcfw.cli.target import load
+from rpcfw.cli.app_loader import load
 from rpcfw.module_files import locate
 from rpcfw.testing.scenario import find
 from tests.cli.conftest import Rpcfw
@@ -126,6 +126,7 @@ def test_stubs_are_written_for_a_namespace_package(
 
 
 @pytest.mark.parametrize("target", ["src/corp/team/api.py", "src/corp", "src", "corp.team.api"])
+@pytest.mark.slow
 def test_versions_of_a_namespace_package_are_compared(rpcfw: Rpcfw, tree: Tree, target: str) -> None:
     tree(
         {

@@ -77,7 +77,7 @@ def test_uvloop_is_used_where_it_is_installed_and_tracebacks_are_sent_in_dev_mod
     assert 'raise ZeroDivisionError("no")' in failed.err
 
 
-def test_a_taken_port_is_told_with_the_mend(start: Start) -> None:
+def test_a_taken_port_is_told_with_the_fix(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         running = start("run", "shop.py", "--listen", f"tcp://127.0.0.1:{taken.getsockname()[1]}")
         assert running.code() == 1
@@ -142,7 +142,7 @@ async def test_a_handler_that_blocks_its_thread_does_not_keep_the_process(folder
     call = await call_in_progress(running, "held", "holding", fifo=str(folder / "fifo"))
     running.signal(signal.SIGTERM)
     assert await asyncio.to_thread(running.code) == 0
-    assert "a handler blocks its thread beyond the grace" in running.text
+    assert "a handler still blocks its thread after the grace period" in running.text
     with pytest.raises(rpcfw.RpcError):
         await call
 

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 import rpcfw as package
-from rpcfw.cli.census import Answer, Entry, LiveCensus, census, entry_of
+from rpcfw.cli.inventory import Entry, LiveInventory, ServerState, entry_of, take_inventory
 from rpcfw.cli.services import _fit, _row, _table
 from rpcfw.endpoint import Endpoint
 from rpcfw.health import Status
-from rpcfw.membership import register
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration, StaticRegistry
+from rpcfw.service_registration import register
 from tests.calls.place import QUIET
 from tests.cli.conftest import Rpcfw, Start
-from tests.cli.test_reach import NOBODY, enlist
+from tests.cli.test_targets import NOBODY, enlist
 
 
 @package.service("shop.Orders", version="2.1")
@@ -59,7 +59,7 @@ async def test_each_service_at_each_server_is_told_with_how_it_does(registry: Me
         both.health.set("shop.Stock", Status.NOT_SERVING)
         found = {
             (e.registration.service, e.registration.endpoint.address): e
-            for e in await census(registry, (), 5.0, "here")
+            for e in await take_inventory(registry, (), 5.0, "here")
         }
         assert {key: entry.health for key, entry in found.items()} == {
             ("shop.Orders", both.endpoint.address): "SERVING",
@@ -72,7 +72,7 @@ async def test_each_service_at_each_server_is_told_with_how_it_does(registry: Me
         assert told["started_at"].endswith("+00:00")
         assert (told["running"], told["reason"]) == (0, "")
         assert told["lag_ms"] >= 0
-        only = await census(registry, ["shop.Stock"], 5.0, "here")
+        only = await take_inventory(registry, ["shop.Stock"], 5.0, "here")
         assert [entry.registration.service for entry in only] == ["shop.Stock"]
 
 
@@ -83,13 +83,13 @@ async def test_a_server_that_runs_calls_or_drains_is_told_as_such(registry: Memo
         while not server.running:
             await asyncio.sleep(0)
         async with registry.register(registration):
-            (entry,) = await census(registry, (), 5.0, "here")
+            (entry,) = await take_inventory(registry, (), 5.0, "here")
         assert (entry.running, entry.health) == (1, "SERVING")
         call.cancel()
         await asyncio.wait([call])
-    draining = entry_of(registration, Answer({"draining": True}, {"shop.Orders": "1.0"}))
+    draining = entry_of(registration, ServerState({"draining": True}, {"shop.Orders": "1.0"}))
     assert draining.registration.version == "1.0"
-    assert (draining.health, draining.reason) == ("DRAINING", "the server is going")
+    assert (draining.health, draining.reason) == ("DRAINING", "the server is shutting down")
 
 
 async def test_what_cannot_be_asked_is_told_with_the_reason(registry: MemoryRegistry) -> None:
@@ -105,13 +105,13 @@ async def test_what_cannot_be_asked_is_told_with_the_reason(registry: MemoryRegi
             other.endpoint.address,
         ]
         listed = StaticRegistry({"shop.Orders": urls})
-        entries = {e.registration.endpoint.address: e for e in await census(listed, (), 0.2, "here")}
+        entries = {e.registration.endpoint.address: e for e in await take_inventory(listed, (), 0.2, "here")}
         told = {url: (entries[url].health, entries[url].reason) for url in urls}
         await listed.close()
     assert told[urls[0]][0] == told[urls[1]][0] == "UNREACHABLE"
     assert "refused" in told[urls[0]][1]
     assert "0.2 s" in told[urls[1]][1]
-    assert told[urls[2]] == ("UNKNOWN", "datagrams say nothing of their server")
+    assert told[urls[2]] == ("UNKNOWN", "a server that is reached by datagrams cannot be asked")
     assert told[urls[3]] == ("NOT_SERVING", "the server has no shop.Orders; it serves " + served(other))
 
 
@@ -123,9 +123,9 @@ async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry
     def states(entries: list[Entry]) -> list[str]:
         return [entry.health for entry in entries]
 
-    async with LiveCensus(registry, ["shop.Orders"], 5.0, "here") as live:
+    async with LiveInventory(registry, ["shop.Orders"], 5.0, "here") as live:
         items = aiter(live)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             assert await anext(items) == []
             async with serve(Orders()) as server:
                 async with register(server, registry):
@@ -137,18 +137,18 @@ async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry
                 while await anext(items):
                     pass
                 assert not live._asking
-                assert not live._answers
-                assert not live._askers._clients
+                assert not live._states
+                assert not live._clients._clients
         await items.aclose()  # type: ignore[attr-defined]  # a generator
 
 
 async def test_a_live_census_follows_services_that_come_and_says_why_when_it_cannot_ask(
     registry: MemoryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rpcfw.cli.census.NAMES_S", 0.0)
-    monkeypatch.setattr("rpcfw.cli.census.POLL_S", 1000.0)  # what has changed is told at once
+    monkeypatch.setattr("rpcfw.cli.inventory.NAMES_S", 0.0)
+    monkeypatch.setattr("rpcfw.cli.inventory.POLL_S", 1000.0)  # what has changed is told at once
     store = registry.store
-    async with LiveCensus(registry, (), 5.0, "here") as live, asyncio.timeout(10):
+    async with LiveInventory(registry, (), 5.0, "here") as live, asyncio.timeout(30):
         items = aiter(live)
         assert await anext(items) == []
         async with registry.register(Registration("shop.Tea", Endpoint.parse(NOBODY))):
@@ -162,7 +162,7 @@ async def test_a_live_census_follows_services_that_come_and_says_why_when_it_can
             await asyncio.sleep(0)
         assert live.problem == "it is away"
         await items.aclose()  # type: ignore[attr-defined]  # a generator
-    async with LiveCensus(registry, (), 5.0, "here") as live:
+    async with LiveInventory(registry, (), 5.0, "here") as live:
         assert live.problem == "it is away"
 
 
@@ -172,7 +172,7 @@ def away() -> frozenset[str]:
 
 def test_numbers_of_a_wrong_kind_are_not_believed() -> None:
     registration = Registration("shop.Orders", Endpoint.parse("tcp://127.0.0.1:1"), started_at=1e300)
-    entry = entry_of(registration, Answer({"running": "many", "lag_s": [], "unhealthy": "shop.Orders"}))
+    entry = entry_of(registration, ServerState({"running": "many", "lag_s": [], "unhealthy": "shop.Orders"}))
     assert (entry.running, entry.lag_ms, entry.health) == (None, None, "SERVING")
     assert entry.document()["started_at"] is None
     assert "-" in _row(entry)

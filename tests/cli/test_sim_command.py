@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from rpcfw.cli.scenarios import _Progress
-from rpcfw.testing.scenario import Outcome
+from rpcfw.testing.scenario import SeedOutcome
 from tests.cli.conftest import Rpcfw, Start
 
 SCENARIOS = """
@@ -203,7 +203,7 @@ def test_progress_is_one_line_in_a_terminal_and_a_line_now_and_then_in_a_log(
     progress = _Progress(20, now_s, lambda: now_s)
     for seed in range(10):
         now_s += 1.0
-        progress.played(Outcome(seed, "bad" if seed == 3 else None, "", 0, 0.0))
+        progress.played(SeedOutcome(seed, "bad" if seed == 3 else None, "", 0, 0.0))
     progress.clear()
     text = stderr.getvalue()
     assert text.count(" of 20 seeds, violations ") == told

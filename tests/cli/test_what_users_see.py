@@ -9,9 +9,9 @@ import pytest
 
 from benchmarks.__main__ import main as benchmarks
 from rpcfw import Code, RpcError
+from rpcfw.cli.app_loader import _import
 from rpcfw.cli.output import CommandError
 from rpcfw.cli.report import _EXAMPLE, _cut
-from rpcfw.cli.target import _import
 
 
 def test_an_error_shows_what_was_added_to_its_message() -> None:

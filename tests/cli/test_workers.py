@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from rpcfw.cli.places import PlaceOptions
+from rpcfw.cli.registrations import RegistrationOptions
 from rpcfw.cli.run import RunOptions
-from rpcfw.cli.worker_messages import Order, Word
+from rpcfw.cli.worker_messages import Order, WorkerStatus
 from rpcfw.cli.worker_process import WorkerProcess
 from rpcfw.cli.workers import MAX_FAILED_STARTS, Supervisor
 from tests.cli.conftest import GUARDED, OPENING, TIMEOUT_S, Rpcfw, Running, Start
@@ -96,7 +96,7 @@ class StubWorker:
 
     def __init__(self, number: int, *, serves: bool) -> None:
         self.number = number
-        self.words = [Word("", {"Shop": "1.0"}).to_line()] if serves else []
+        self.words = [WorkerStatus("", {"Shop": "1.0"}).to_line()] if serves else []
 
     async def line(self) -> bytes | None:
         return self.words.pop() if self.words else None
@@ -120,7 +120,7 @@ async def test_a_supervisor_gives_up_when_no_worker_can_start_any_more(
         return started[-1]
 
     monkeypatch.setattr(WorkerProcess, "start", begin)
-    supervisor = Supervisor(RunOptions("shop.py"), 1, PlaceOptions(), contextlib.ExitStack())
+    supervisor = Supervisor(RunOptions("shop.py"), 1, RegistrationOptions(), contextlib.ExitStack())
     signals: Any = types.SimpleNamespace(take_over=lambda: None)
     async with asyncio.timeout(60):
         assert await supervisor.run(signals) == 1

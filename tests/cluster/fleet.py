@@ -11,7 +11,7 @@ from typing import Any, cast
 import rpcfw
 from rpcfw import Client, Endpoint, Server
 from rpcfw.balancer import RoundRobin
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.node import Node
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration
@@ -57,7 +57,7 @@ class Fleet:
         self.store = MemoryStore()
         self.desks: dict[str, Desk] = {}
         self.servers: dict[str, Server] = {}
-        self.events: list[Event] = []
+        self.events: list[ClusterEvent] = []
         self._registries: list[MemoryRegistry] = []
         self._listed: dict[str, Any] = {}
 

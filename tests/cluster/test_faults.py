@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import rpcfw
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.testing import Simulation, simulate
 from tests.calls.place import QUIET
@@ -31,13 +31,13 @@ def open_hosts(simulation: Simulation) -> None:
         simulation.host(name, lambda host: serve(host.name))
 
 
-def connect(events: list[Event]) -> rpcfw.Client:
+def connect(events: list[ClusterEvent]) -> rpcfw.Client:
     """A client of the three."""
-    options = ClusterOptions(heartbeat_s=HEARTBEAT_S, misses=MISSES, on_event=events.append)
+    options = ClusterOptions(heartbeat_s=HEARTBEAT_S, max_missed_heartbeats=MISSES, on_event=events.append)
     return rpcfw.connect(*ENDPOINTS, cluster=options)
 
 
-def told(events: list[Event], kind: EventKind, of: str) -> list[float]:
+def told(events: list[ClusterEvent], kind: EventKind, of: str) -> list[float]:
     """When it happened to a server."""
     return [event.at for event in events if event.kind is kind and event.endpoint == f"tcp://{of}:7000"]
 
@@ -46,7 +46,7 @@ def told(events: list[Event], kind: EventKind, of: str) -> list[float]:
 def test_a_silent_server_is_known_to_be_gone_within_the_missed_heartbeats(fault: str) -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)
-        events: list[Event] = []
+        events: list[ClusterEvent] = []
         loop = asyncio.get_running_loop()
         async with connect(events) as client:
             desk = client.stub(Desk)
@@ -79,7 +79,7 @@ def test_a_silent_server_is_known_to_be_gone_within_the_missed_heartbeats(fault:
 def test_a_host_that_lost_its_power_is_found_by_heartbeats_and_back_after_its_start() -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)
-        events: list[Event] = []
+        events: list[ClusterEvent] = []
         loop = asyncio.get_running_loop()
         async with connect(events) as client:
             desk = client.stub(Desk)
@@ -101,8 +101,8 @@ def test_a_host_that_lost_its_power_is_found_by_heartbeats_and_back_after_its_st
 def test_heartbeats_come_no_more_often_than_a_server_bears() -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)
-        events: list[Event] = []
-        options = ClusterOptions(heartbeat_s=0.4, misses=3, on_event=events.append)
+        events: list[ClusterEvent] = []
+        options = ClusterOptions(heartbeat_s=0.4, max_missed_heartbeats=3, on_event=events.append)
         async with rpcfw.connect(*ENDPOINTS, cluster=options) as client:
             desk = client.stub(Desk)
             for _ in range(100):

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 import rpcfw
-from rpcfw import Settings
+from rpcfw import ConnectionLimits
 from rpcfw.balancer import RoundRobin
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.registry import MemoryRegistry
 from tests.calls.place import Place, limits
 from tests.calls.virtual import virtual_time
@@ -31,7 +31,7 @@ def test_a_goodbye_of_a_server_that_is_well_is_no_failure(goodbye: str) -> None:
     @virtual_time
     async def scenario() -> None:
         its, options = GOODBYES[goodbye]
-        place, events = Place("mem"), list[Event]()
+        place, events = Place("mem"), list[ClusterEvent]()
         servers = [await place.serve(Desk(name), limits=limits(**its)) for name in "abc"]
         client = place.connect(*servers, options=options, cluster=ClusterOptions(on_event=events.append))
         desk = client.stub(Desk)
@@ -74,7 +74,7 @@ async def test_calls_at_the_moment_of_a_goodbye_wait_for_the_next_connection() -
 
 @virtual_time
 async def test_a_server_that_says_goodbye_and_is_gone_is_down_with_both_reasons() -> None:
-    place, events = Place("mem"), list[Event]()
+    place, events = Place("mem"), list[ClusterEvent]()
     servers = [await place.serve(Desk(name)) for name in "ab"]
     client = place.connect(*servers, cluster=ClusterOptions(on_event=events.append))
     await client.ready(Desk, nodes=2)
@@ -92,7 +92,7 @@ def test_calls_that_wait_for_their_turn_at_a_node_that_leaves_are_made_at_anothe
     @virtual_time
     async def scenario() -> None:
         place, desks = Place("mem"), [Desk("a"), Desk("b")]
-        registry, its = MemoryRegistry(), limits(connection=Settings(max_streams=2))
+        registry, its = MemoryRegistry(), limits(connection=ConnectionLimits(max_streams=2))
         servers = [await place.serve(desk, limits=its) for desk in desks]
         client = rpcfw.connect(
             registry, transports=place.transports, middleware=[], balancer=RoundRobin(), timeout_s=None
@@ -102,15 +102,15 @@ def test_calls_that_wait_for_their_turn_at_a_node_that_leaves_are_made_at_anothe
             await client.ready(Desk, nodes=2)
             for desk in desks:
                 desk.gate.clear()
-            # with a route, a call takes the careful way
-            stubs = [client.stub(Desk).with_options(route=rpcfw.Route()) for _ in range(20)]  # type: ignore[attr-defined]
+            # with a route, a call leaves the fast path
+            stubs = [client.stub(Desk).with_options(route=rpcfw.CallRoute()) for _ in range(20)]  # type: ignore[attr-defined]
             calls = [asyncio.create_task(stub.who()) for stub in stubs]
             await asyncio.sleep(0.1)
             if end == "drained":
                 leaving = asyncio.create_task(servers[1].drain())
             else:
                 leaving = asyncio.create_task(last.__aexit__(None, None, None))
-                await asyncio.sleep(ClusterOptions().linger_s)
+                await asyncio.sleep(ClusterOptions().stale_node_grace_s)
             await asyncio.sleep(0.1)
             for desk in desks:
                 desk.gate.set()

@@ -1,8 +1,10 @@
-"""Breakers and ejection in a client, the careful way of a call, and what it tells of itself."""
+"""Breakers and ejection in a client, calls with a route, and what it tells of itself."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -10,8 +12,8 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, Code, Handler, RpcError
-from rpcfw.breaker import ConsecutiveFailures, State
-from rpcfw.call import Route
+from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, State
+from rpcfw.call_route import CallRoute
 from rpcfw.cluster.events import EventKind
 from rpcfw.detector import OutlierRules
 from rpcfw.router import ByTag
@@ -24,7 +26,7 @@ def every(handler: Handler) -> Handler:
     """Middleware: each call goes to every node."""
 
     def to_all(call: Call) -> Any:
-        return handler(msgspec.structs.replace(call, route=Route(every=True)))
+        return handler(msgspec.structs.replace(call, route=CallRoute(every=True)))
 
     return to_all
 
@@ -62,6 +64,59 @@ async def test_a_breaker_keeps_calls_away_from_a_node_that_fails_and_lets_them_b
     ]
     assert client.event_counts[EventKind.BREAKER, "mem://a"] == 3
     await fleet.close()
+
+
+async def ends(breaker: Callable[[], Breaker], outcomes: str) -> Breaker:
+    """The breaker of a node after calls that ended so: + well, - badly."""
+    fleet = Fleet()
+    await fleet.open("a")
+    client = fleet.connect(cluster={"breaker": breaker, "outlier": None}, middleware=[])
+    desk = client.stub(Desk)
+    for outcome in outcomes:
+        fleet.desks["a"].fails = outcome == "-"
+        with contextlib.suppress(RpcError):
+            await desk.who()
+    watching = node_of(client, "a").breaker
+    assert watching is not None
+    await fleet.close()
+    return watching
+
+
+@pytest.mark.parametrize(
+    ("breaker", "outcomes", "state"),
+    [
+        (lambda: ConsecutiveFailures(3), "++--+--", State.CLOSED),
+        (lambda: ConsecutiveFailures(3), "++--+---", State.OPEN),
+        (lambda: FailureRatio(0.5, min_calls=4), "++-", State.CLOSED),
+        (lambda: FailureRatio(0.5, min_calls=4), "++--", State.OPEN),
+        (lambda: FailureRatio(0.5, min_calls=4), "+++--", State.CLOSED),
+    ],
+)
+@virtual_time
+async def test_a_breaker_takes_the_successes_of_its_node_into_account(
+    breaker: Callable[[], Breaker], outcomes: str, state: State
+) -> None:
+    assert (await ends(breaker, outcomes)).state(0.0) is state
+
+
+@virtual_time
+async def test_a_breaker_of_a_users_own_is_told_of_each_call() -> None:
+    class Told(ConsecutiveFailures):
+        """Remembers what it was told."""
+
+        __slots__ = ("told",)
+
+        def enter(self, now: float) -> int:
+            self.told = [*getattr(self, "told", ()), "begins"]
+            return super().enter(now)
+
+        def leave(self, now: float, ticket: int, failed: bool | None) -> None:
+            self.told.append(failed)
+            super().leave(now, ticket, failed)
+
+    breaker = await ends(Told, "++-+")
+    assert isinstance(breaker, Told)
+    assert breaker.told == ["begins", False, "begins", False, "begins", True, "begins", False]
 
 
 @virtual_time
@@ -253,7 +308,7 @@ async def test_a_route_tells_who_decided_what() -> None:
     await desk.who()
     await asyncio.sleep(0.1)
     fleet.desks["b"].fails = True
-    routes = [Route(), Route()]
+    routes = [CallRoute(), CallRoute()]
     for route in routes:
         stub = rpcfw.with_options(desk, route=route, metadata={"tag": "canary"})
         assert await stub.who() == "c"
@@ -277,10 +332,10 @@ async def test_a_pinned_call_goes_to_that_node_or_nowhere() -> None:
     await desk.who()
     await asyncio.sleep(0.1)
     for _ in range(5):
-        assert await rpcfw.with_options(desk, route=Route(pinned="mem://b")).who() == "b"
+        assert await rpcfw.with_options(desk, route=CallRoute(pinned="mem://b")).who() == "b"
     await fleet.crash("b")
     with pytest.raises(RpcError, match="mem://b, the only node that may take this call, cannot be reached"):
-        await rpcfw.with_options(desk, route=Route(pinned="mem://b")).who()
+        await rpcfw.with_options(desk, route=CallRoute(pinned="mem://b")).who()
     await fleet.close()
 
 

@@ -105,7 +105,7 @@ async def test_with_mutual_tls_no_call_reaches_an_impostor(kind: str, tmp_path: 
 
 async def until_seen(client: rpcfw.Client, count: int) -> None:
     """Wait until the client knows of so many nodes."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         while len(client.nodes) < count:
             await asyncio.sleep(0)
 

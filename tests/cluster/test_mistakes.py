@@ -15,7 +15,7 @@ import rpcfw
 from rpcfw.balancer import ConsistentHash, PowerOfTwo, RoundRobin, by_argument, by_metadata
 from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.call import Call, Handler
-from rpcfw.detector import Misses, Outlier, OutlierRules, PhiAccrual
+from rpcfw.detector import HeartbeatTimeout, Outlier, OutlierRules, PhiAccrual
 from rpcfw.middleware import AdaptiveLimit, RateLimit, Retry
 from rpcfw.router import PreferZone
 from tests.calls.contract import Service
@@ -25,7 +25,7 @@ connect: Any = functools.partial(rpcfw.connect, URL)
 to_any: Any = rpcfw.connect
 options: Any = rpcfw.ClusterOptions
 server: Any = functools.partial(rpcfw.Server, listen=[URL])
-route: Any = rpcfw.Route
+route: Any = rpcfw.CallRoute
 
 
 async def _wraps(call: Call) -> None:
@@ -99,12 +99,12 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
         "breaker=5 is not a function that makes one: write breaker=ConsecutiveFailures",
     ),
     (
-        lambda: options(detector=Misses(1.0)),
-        "each node needs its own: write detector=lambda: Misses(...)",
+        lambda: options(detector=HeartbeatTimeout(1.0)),
+        "each node needs its own: write detector=lambda: HeartbeatTimeout(...)",
     ),
     (lambda: options(detector=PhiAccrual), "write detector=lambda: PhiAccrual(interval_s)"),
     (
-        lambda: options(detector=lambda node: Misses(1.0)),
+        lambda: options(detector=lambda node: HeartbeatTimeout(1.0)),
         "is called without arguments (missing a required argument:",
     ),
     (lambda: options(outlier=Outlier), "outlier=<class Outlier> is not an object of the class OutlierRules"),
@@ -124,7 +124,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     (lambda: connect(timeout_s=True), "timeout_s=True is not a number"),
     (lambda: options(heartbeat_s="3"), "heartbeat_s='3' is text: write 3"),
     (lambda: options(wait_s=None), "wait_s=None is not a number: give a number"),
-    (lambda: options(linger_s=math.nan), "linger_s=nan must be 0 seconds or more"),
+    (lambda: options(stale_node_grace_s=math.nan), "stale_node_grace_s=nan must be 0 seconds or more"),
     (lambda: options(subset="2"), "subset='2' is text: write 2"),
     # servers
     (lambda: to_any(None), "server=None is neither an endpoint nor a registry: write a URL, such as"),
@@ -162,9 +162,9 @@ def test_a_mistake_is_told_where_it_is_made_with_the_value_and_the_mend(
 
 def test_a_route_pinned_to_an_endpoint_is_pinned_to_its_address() -> None:
     endpoint = rpcfw.Endpoint.parse(f"{URL}?weight=3&zone=eu")
-    assert rpcfw.Route(pinned=endpoint).pinned == URL
-    assert rpcfw.Route(pinned=URL).pinned == URL
-    assert rpcfw.Route().pinned is None
+    assert rpcfw.CallRoute(pinned=endpoint).pinned == URL
+    assert rpcfw.CallRoute(pinned=URL).pinned == URL
+    assert rpcfw.CallRoute().pinned is None
 
 
 class Wrapping:
@@ -203,7 +203,7 @@ def test_whatever_is_right_passes() -> None:
             method_breaker=ConsecutiveFailures,
             detector=functools.partial(PhiAccrual, 3.0),
             outlier=None,
-            linger_s=math.inf,
+            stale_node_grace_s=math.inf,
         ),
     ).stub(Service)
     rpcfw.connect(balancer=ConsistentHash(by_argument("a", "b")), middleware=[], *[URL])  # noqa: B026  # as users do

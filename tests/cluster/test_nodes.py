@@ -82,7 +82,7 @@ async def test_a_registry_that_lost_its_data_takes_no_calls_from_servers_that_an
     await asyncio.sleep(9)
     await fleet.enlist("a")
     await asyncio.sleep(2)
-    assert await shares(desk, 10) == {"a": 10}, "and b is gone after linger_s"
+    assert await shares(desk, 10) == {"a": 10}, "and b is gone after stale_node_grace_s"
     await fleet.close()
 
 
@@ -241,7 +241,7 @@ async def test_a_draining_server_gets_no_new_calls_and_ends_those_it_has() -> No
 async def test_a_node_that_is_taken_off_the_list_ends_its_calls_and_then_its_connection() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
-    client = fleet.connect(cluster={"linger_s": 0.0})
+    client = fleet.connect(cluster={"stale_node_grace_s": 0.0})
     desk = client.stub(Desk)
     await desk.who()
     await asyncio.sleep(0.1)

@@ -9,23 +9,23 @@ from typing import cast
 import pytest
 
 import rpcfw
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.node import Node
 from rpcfw.cluster.options import ClusterOptions
+from rpcfw.connection.busy_poller import BusyPoller
 from rpcfw.connection.resources import Resources
 from rpcfw.connection.session import Session
-from rpcfw.connection.spin import Spin
 from rpcfw.deadlines import Deadlines
-from rpcfw.detector import FailureDetector, Misses, PhiAccrual
+from rpcfw.detector import FailureDetector, HeartbeatTimeout, PhiAccrual
 from rpcfw.testing import Host, Simulation, simulate
-from rpcfw.wire.handshake import Settings
-from rpcfw.wire.reader import Budget
+from rpcfw.wire.budget import Budget
+from rpcfw.wire.handshake import ConnectionLimits
 from tests.calls.place import QUIET, Place, limits
 from tests.calls.virtual import VirtualLoop, virtual_time
 from tests.cluster.test_stalled import ENDPOINTS, SERVERS, Till
 
 DETECTORS: dict[str, Callable[[], FailureDetector]] = {
-    "Misses": lambda: Misses(3.0, 3),
+    "HeartbeatTimeout": lambda: HeartbeatTimeout(3.0, 3),
     "PhiAccrual": lambda: PhiAccrual(3.0),
 }
 
@@ -41,7 +41,7 @@ class Program:
 
     def __init__(self, simulation: Simulation, detector: Callable[[], FailureDetector] | None = None) -> None:
         self.simulation = simulation
-        self.events: list[Event] = []
+        self.events: list[ClusterEvent] = []
         self._options = ClusterOptions(on_event=self.events.append, detector=detector)
         for name in SERVERS:
             simulation.host(name, serve)
@@ -153,7 +153,7 @@ def test_a_first_call_succeeds_though_the_client_computes_while_it_connects(turn
     @virtual_time
     async def scenario() -> None:
         loop = cast(VirtualLoop, asyncio.get_running_loop())
-        place, events = Place("mem"), list[Event]()
+        place, events = Place("mem"), list[ClusterEvent]()
         servers = [await place.serve(Till(), limits=limits(handshake_timeout_s=100.0)) for _ in range(2)]
         client = place.connect(*servers, timeout_s=60, cluster=ClusterOptions(on_event=events.append))
         call = asyncio.create_task(client.stub(Till).price(7))
@@ -190,7 +190,10 @@ async def test_a_server_that_leaves_the_handshake_unanswered_is_given_up_in_any_
     place = Place("mem")
 
     mute = Session(
-        Resources(Budget(1000), Spin(0)), Settings(), on_open=lambda: None, on_lost=lambda *_: None
+        Resources(Budget(1000), BusyPoller(0)),
+        ConnectionLimits(),
+        on_open=lambda: None,
+        on_lost=lambda *_: None,
     )
     mute.handle([lambda *_: None] * 10)
     await place.memory.listen(rpcfw.Endpoint("mem", "mute"), lambda: mute)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import rpcfw
-from rpcfw import Client, Code, Redirect, Route, RpcError
+from rpcfw import CallRoute, Client, Code, Redirect, RpcError
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.middleware import Dedupe, DedupeKeys, Retry
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry
 from rpcfw.router import ToLeader
 from rpcfw.transport import MemoryTransport
 from tests.calls.place import QUIET
@@ -55,7 +55,7 @@ class Ledger:
 class Group:
     """Servers in memory that know their leader by name, each for itself."""
 
-    def __init__(self, *names: str, dedupes: bool = False) -> None:
+    def __init__(self, *names: str, remembers: bool = False) -> None:
         self.names = names
         self.leaders: dict[str, str] = dict.fromkeys(names, names[-1])
         self.asked: list[str] = []
@@ -68,7 +68,7 @@ class Group:
                 listen=f"mem://{name}",
                 transports=self.transports,
                 limits=QUIET,
-                middleware=[Dedupe()] if dedupes else (),
+                middleware=[IdempotencyCache()] if remembers else (),
             )
             for name in names
         }
@@ -105,7 +105,7 @@ async def test_calls_of_all_kinds_go_to_the_node_that_a_server_names() -> None:
         ledger = client.stub(Ledger)
         assert await ledger.add(1) == "c"  # although it is not idempotent: nothing has run
         assert [item async for item in ledger.entries()] == ["c", "end"]
-        route = Route()
+        route = CallRoute()
         assert await rpcfw.with_options(ledger, route=route).add(1) == "c"
         assert group.asked == ["a", "c"] * 3
         assert "sent on to mem://c by mem://a" in str(route)
@@ -225,8 +225,8 @@ async def test_a_redirect_of_another_service_is_not_taken_for_ones_own() -> None
 @virtual_time
 async def test_calls_with_a_key_are_sent_on_too_and_back_again() -> None:
     async with (
-        Group("a", "b", dedupes=True) as group,
-        group.connect(middleware=[DedupeKeys()]) as client,
+        Group("a", "b", remembers=True) as group,
+        group.connect(middleware=[IdempotencyKeys()]) as client,
     ):
         assert await client.stub(Ledger).add(1) == "b"
         keyed = rpcfw.with_options(client.stub(Ledger), metadata={":key": "order 7"})
@@ -248,7 +248,7 @@ async def test_a_stream_that_was_read_from_is_not_sent_on() -> None:
 @virtual_time
 async def test_a_call_for_one_node_stays_there() -> None:
     async with Group("a", "b") as group, group.connect(retry=Retry(1)) as client:
-        pinned = rpcfw.with_options(client.stub(Ledger), route=Route(pinned="mem://a"))
+        pinned = rpcfw.with_options(client.stub(Ledger), route=CallRoute(pinned="mem://a"))
         with pytest.raises(Redirect):
             await pinned.add(1)
         assert group.asked == ["a"]

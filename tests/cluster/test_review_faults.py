@@ -9,9 +9,9 @@ import pytest
 
 import rpcfw
 from rpcfw import Limits, RpcError
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.middleware import Broadcast
 from rpcfw.testing import Simulation, simulate
 from tests.calls.place import QUIET
@@ -56,7 +56,7 @@ class World:
     def __init__(self, simulation: Simulation, servers: int = 3, **limits: float) -> None:
         self.simulation = simulation
         self.names = SERVERS[:servers]
-        self.events: list[Event] = []
+        self.events: list[ClusterEvent] = []
         its = dataclasses.replace(QUIET, **limits)  # type: ignore[arg-type]  # of any of the limits' types
         for name in self.names:
             simulation.host(name, lambda host: serve(host.name, its))
@@ -68,7 +68,10 @@ class World:
             middleware=[Broadcast(result="all")] if broadcast else None,
             options=ConnectionOptions(pool_size=pool_size),
             cluster=ClusterOptions(
-                heartbeat_s=HEARTBEAT_S, misses=MISSES, wait_s=wait_s, on_event=self.events.append
+                heartbeat_s=HEARTBEAT_S,
+                max_missed_heartbeats=MISSES,
+                wait_s=wait_s,
+                on_event=self.events.append,
             ),
         )
 

@@ -20,9 +20,9 @@ import rpcfw
 from rpcfw import Call, Client, Code, Endpoint, Handler, RpcError
 from rpcfw.balancer import LeastInFlight, PowerOfTwo, RoundRobin
 from rpcfw.breaker import ConsecutiveFailures
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.cluster.cluster import Cluster
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.node import Node
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.health import Status
@@ -109,7 +109,7 @@ class Feed:
 async def test_closing_the_client_ends_calls_at_a_node_that_was_taken_off_the_list_before() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
-    client = fleet.connect(cluster={"linger_s": 0.0}, middleware=[])
+    client = fleet.connect(cluster={"stale_node_grace_s": 0.0}, middleware=[])
     desk = client.stub(Desk)
     await desk.who()
     await asyncio.sleep(0.1)
@@ -133,7 +133,7 @@ async def test_closing_the_client_ends_calls_at_a_node_that_was_taken_off_the_li
 async def test_a_call_awaited_after_a_node_is_gone_goes_to_another() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
-    client = fleet.connect(cluster={"linger_s": 0.0}, middleware=[])
+    client = fleet.connect(cluster={"stale_node_grace_s": 0.0}, middleware=[])
     desk = client.stub(Desk)
     await shares(desk, 2)
     await asyncio.sleep(0.1)
@@ -186,6 +186,7 @@ async def test_what_a_call_fails_with_is_raised_where_it_is_awaited() -> None:
 
 
 @virtual_time
+@pytest.mark.usefixtures("small_heap")
 async def test_a_stream_that_a_middleware_drops_is_not_in_flight_for_ever() -> None:
     def drop(handler: Handler) -> Handler:
         async def dropping(call: Call) -> Any:
@@ -213,7 +214,7 @@ async def test_a_stream_that_a_middleware_drops_is_not_in_flight_for_ever() -> N
 async def test_what_a_server_says_while_its_node_leaves_counts_for_nobody() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
-    client = fleet.connect(cluster={"linger_s": 0.0}, middleware=[])
+    client = fleet.connect(cluster={"stale_node_grace_s": 0.0}, middleware=[])
     desk = client.stub(Desk)
     await desk.who()
     await asyncio.sleep(0.1)
@@ -231,6 +232,7 @@ async def test_what_a_server_says_while_its_node_leaves_counts_for_nobody() -> N
 
 
 @virtual_time
+@pytest.mark.usefixtures("small_heap")
 async def test_timers_do_not_keep_the_context_of_a_call() -> None:
     class Large:
         pass
@@ -261,6 +263,7 @@ async def test_timers_do_not_keep_the_context_of_a_call() -> None:
 
 @virtual_time
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_heap")
 async def test_calls_leave_nothing_for_the_collector() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
@@ -269,7 +272,7 @@ async def test_calls_leave_nothing_for_the_collector() -> None:
 
     async def calls(count: int) -> None:
         for _ in range(count):
-            for call in (desk.who(), rpcfw.with_options(desk, route=Route()).who()):
+            for call in (desk.who(), rpcfw.with_options(desk, route=CallRoute()).who()):
                 with contextlib.suppress(RpcError):
                     await call
             with contextlib.suppress(RpcError):
@@ -500,7 +503,7 @@ async def test_streams_that_end_well_count_for_their_node() -> None:
     fleet = Fleet()
     for name in "ab":
         await fleet.place.serve(Feed(), listen=f"mem://{name}")
-    events: list[Event] = []
+    events: list[ClusterEvent] = []
     client = rpcfw.connect(
         "mem://a",
         "mem://b",
@@ -616,7 +619,7 @@ class _Storm:
         options = {
             "breaker": ConsecutiveFailures,
             "method_breaker": ConsecutiveFailures,
-            "linger_s": self.rng.choice([0.0, 2.0]),
+            "stale_node_grace_s": self.rng.choice([0.0, 2.0]),
         }
         client = self.fleet.connect(cluster=options, balancer=PowerOfTwo(rng=self.rng))
         desk = client.stub(Desk)
@@ -635,7 +638,9 @@ class _Storm:
         begun, timeout_s = now(), self.rng.choice([0.5, 1.0, 3.0])
         route = None
         if self.rng.random() < 0.2:
-            route = Route(pinned=f"mem://{self.rng.choice(self.names)}" if self.rng.random() < 0.5 else None)
+            route = CallRoute(
+                pinned=f"mem://{self.rng.choice(self.names)}" if self.rng.random() < 0.5 else None
+            )
         stub = rpcfw.with_options(desk, timeout_s=timeout_s, route=route)
         try:
             if self.rng.random() < 0.3:
@@ -692,6 +697,7 @@ class _Storm:
 
 @pytest.mark.parametrize("seed", range(4))
 @virtual_time
+@pytest.mark.usefixtures("small_heap")
 async def test_after_a_storm_nothing_is_left_and_no_call_took_longer_than_it_might(seed: int) -> None:
     storm = _Storm(seed)
     print(f"seed {seed}")

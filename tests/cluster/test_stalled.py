@@ -10,7 +10,7 @@ import pytest
 
 import rpcfw
 from rpcfw.balancer import Balancer, LeastInFlight, LeastLoaded, PowerOfTwo, RoundRobin, ShortestResponse
-from rpcfw.cluster.events import Event, EventKind
+from rpcfw.cluster.events import ClusterEvent, EventKind
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.cluster.silence import Silence
 from rpcfw.testing import Host, Simulation, simulate
@@ -63,9 +63,9 @@ class Course:
     def __init__(
         self, simulation: Simulation, balancer: Balancer | None = None, streams: int = 2048, **options: object
     ) -> None:
-        self.limits = limits(connection=rpcfw.Settings(max_streams=streams))
+        self.limits = limits(connection=rpcfw.ConnectionLimits(max_streams=streams))
         self.ran: Counter[int] = Counter()
-        self.events: list[Event] = []
+        self.events: list[ClusterEvent] = []
         self.failed: list[str] = []
         self.slow = 0
         self.answered: set[int] = set()
@@ -178,7 +178,7 @@ def test_a_call_that_takes_long_stays_where_it_is_while_its_server_answers_pings
         course = Course(simulation, timeout_s=60)
         async with course.client as client:
             await client.ready(Till, nodes=3)
-            route = rpcfw.Route()
+            route = rpcfw.CallRoute()
             assert await rpcfw.with_options(course.till, route=route).wait(30) == "done"
             assert len(route.tried) == 1
         assert course.told(EventKind.STALLED) == []
@@ -211,7 +211,7 @@ def test_calls_are_taken_from_servers_that_stall_all_the_time_within_a_budget() 
         async with course.client as client:
             await client.ready(Till, nodes=3)
             for number in range(30):
-                routes = [rpcfw.Route() for _ in range(30)]
+                routes = [rpcfw.CallRoute() for _ in range(30)]
                 calls = [
                     asyncio.create_task(rpcfw.with_options(course.till, route=route).price(1))
                     for route in routes

@@ -18,12 +18,12 @@ from rpcfw import Code, Endpoint, Origin, RpcError
 from rpcfw.balancer import Balancer, PowerOfTwo
 from rpcfw.breaker import ConsecutiveFailures, Recovery
 from rpcfw.call import Call, Recover
-from rpcfw.cluster.events import Event
+from rpcfw.cluster.events import ClusterEvent
+from rpcfw.cluster.fast_path import FastPath, call_at_node
 from rpcfw.cluster.node import Node
 from rpcfw.cluster.options import ClusterOptions
 from rpcfw.cluster.peer import Peer
 from rpcfw.cluster.pool import Pool
-from rpcfw.connection.call_path import CHOSEN, Choose, make_call
 from rpcfw.detector import OutlierRules
 from rpcfw.limiter import RetryBudget
 from rpcfw.registry import Registration
@@ -81,13 +81,13 @@ class MadeUpFleet:
         recovery = Recovery(open_s=2.0)
         self.options = ClusterOptions(
             wait_s=0.5,
-            linger_s=1.0,
+            stale_node_grace_s=1.0,
             breaker=lambda: ConsecutiveFailures(failures=4, recovery=recovery, rng=rng),
             outlier=OutlierRules(consecutive=3, interval_s=1.0, ejection_s=2.0, max_ejection_s=10.0),
             on_event=lambda event: None,
         )
         self.balancer: Balancer = PowerOfTwo(rng=rng)
-        self.quick: dict[str, Choose] = {}
+        self.fast_paths: dict[str, FastPath] = {}
         self.peers: dict[str, MadeUpPeer] = {}
         self.left: list[MadeUpPeer] = []
 
@@ -103,16 +103,20 @@ class MadeUpFleet:
         assert peer.uses == 0
         self.left.append(self.peers.pop(peer.address))
 
-    def tell(self, event: Event) -> None:
+    def tell(self, event: ClusterEvent) -> None:
         """Nobody listens."""
 
     def problem(self) -> str:
         """None."""
         return ""
 
-    def call_carefully(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
+    def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
         """At the pool of the walk."""
-        return self.pool.call_carefully(call, recover)
+        return self.pool.call_with_routing(call, recover)
+
+    def call_again(self, call: Call, recover: Recover | None, error: RpcError) -> Awaitable[Any]:
+        """The same."""
+        return self.call_with_routing(call, recover)
 
 
 class Walk:
@@ -130,7 +134,7 @@ class Walk:
     async def step(self) -> None:
         """One thing happens, and everything is looked at."""
         what = self.rng.choices(
-            (self.begin, self.end, self.toggle, self.enlist, self.begin_anew), (40, 42, 8, 3, 1)
+            (self.begin, self.end, self.toggle, self.enlist, self.forget_statistics), (40, 42, 8, 3, 1)
         )[0]
         what()
         await asyncio.sleep(self.rng.uniform(0.0, 0.2) if self.rng.random() < 0.1 else 0)
@@ -140,7 +144,7 @@ class Walk:
         """A call."""
         if len(self.calls) < 50:
             made = Call(WHO, (), asyncio.get_running_loop().time() + 100)
-            task = asyncio.ensure_future(make_call(CHOSEN, made, None, self.fleet))
+            task = asyncio.ensure_future(call_at_node(self.fleet, made))
             self.calls.add(task)
             task.add_done_callback(self._ended)
 
@@ -185,11 +189,11 @@ class Walk:
             for address in sorted(self.listed)
         )
 
-    def begin_anew(self) -> None:
+    def forget_statistics(self) -> None:
         """Another run of a server is there."""
         if self.fleet.peers:
             peer = cast(Peer, self.rng.choice(list(self.fleet.peers.values())))
-            self.pool.begin_anew(peer)
+            self.pool.forget_statistics(peer)
             self.pool.changed(peer)  # as the cluster does
 
     def everybody(self) -> list[MadeUpPeer]:
@@ -205,7 +209,7 @@ class Walk:
         assert pool.nodes.keys() == self.fleet.peers.keys()
         assert all(peer.uses == 1 for peer in self.fleet.peers.values())
         assert self.listed <= pool.nodes.keys()
-        quick = "tests.Desk" in self.fleet.quick
+        quick = "tests.Desk" in self.fleet.fast_paths
         if quick:
             assert pool._ready
             assert not any(node.guarded for node in pool._ready)
@@ -218,7 +222,7 @@ class Walk:
         for node in pool.nodes.values():
             if node.unlisted_at is not None and not pool._stale:
                 assert node.peer.up
-                assert now <= node.unlisted_at + self.fleet.options.linger_s + 1e-6
+                assert now <= node.unlisted_at + self.fleet.options.stale_node_grace_s + 1e-6
         assert all(node.in_flight >= 0 for node in self.nodes)
         in_progress = sum(len(peer.open) for peer in self.everybody())
         assert sum(node.in_flight for node in self.nodes) == in_progress

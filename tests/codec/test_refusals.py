@@ -1,4 +1,4 @@
-"""What does not fit is refused with the path of the culprit, the value found there, and a mend where there is one."""
+"""What does not fit is refused with the path of the culprit, the value found there, and a fix where there is one."""
 
 from __future__ import annotations
 
@@ -362,5 +362,5 @@ def measured() -> Iterator[Callable[[], int]]:
 
 def test_a_union_with_object_is_refused_at_declaration_since_no_plan_can_be_built() -> None:
     for declared in (Line | object, list[int | object], object | None):
-        with pytest.raises(InterfaceError, match="a union with object takes anything at all; write Any"):
+        with pytest.raises(InterfaceError, match="a union with object accepts any value; write Any"):
             schema_of(declared)

@@ -148,6 +148,7 @@ def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
         ("exits.py", "^exits.py: reading it ended with exit code 7"),
     ],
 )
+@pytest.mark.slow
 def test_a_side_that_cannot_be_read_is_named_with_the_reason(
     versions: Project, side: str, message: str
 ) -> None:

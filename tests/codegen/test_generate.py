@@ -156,7 +156,7 @@ def test_a_package_that_imports_its_own_stubs_is_read_before_they_exist_and_when
 def test_a_stand_in_for_stubs_is_forgotten_when_generating_is_over(bazaar: Project) -> None:
     bazaar.files("bazaar", "bazaar/stubs")
     left = [name for name in sys.modules if name.startswith("bazaar")]
-    assert not any(type(sys.modules[name]).__name__ == "_StandInModule" for name in left)
+    assert not any(type(sys.modules[name]).__name__ == "_StubModule" for name in left)
     assert "bazaar.server" not in left
     assert (
         "bazaar.contract" not in left
@@ -398,7 +398,7 @@ def test_an_interface_inside_a_function_is_refused_with_its_name(project: Projec
         ),
     ],
 )
-def test_what_cannot_be_generated_is_told_with_its_mend(project: Project, body: str, message: str) -> None:
+def test_what_cannot_be_generated_is_told_with_its_fix(project: Project, body: str, message: str) -> None:
     project.module("contract.py", body)
     with pytest.raises(CodegenError, match=message):
         project.generate("contract", "stubs")

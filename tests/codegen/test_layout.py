@@ -14,7 +14,6 @@ import pytest
 from rpcfw_codegen.defaults import quoted
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.layout import (
-    Atom,
     Either,
     Labelled,
     Layout,
@@ -25,6 +24,7 @@ from rpcfw_codegen.layout import (
     tuple_of,
 )
 from rpcfw_codegen.names import Names, Place
+from tests.seed import seeded_rng
 
 
 def ruff_format(text: str, tmp_path: Path, width: int) -> str:
@@ -37,12 +37,12 @@ def ruff_format(text: str, tmp_path: Path, width: int) -> str:
 
 
 def random_type(rng: random.Random, depth: int) -> Node:
-    name = Atom("".join(rng.choices("ABCDé界", k=rng.randint(1, 30))))
+    name = "".join(rng.choices("ABCDé界", k=rng.randint(1, 30)))
     if depth == 0 or rng.random() < 0.4:
         return name
     inner = [random_type(rng, depth - 1) for _ in range(rng.randint(1, 4))]
     if rng.random() < 0.5:
-        return subscript(name.text, inner)
+        return subscript(name, inner)
     operands = tuple(node for node in inner if not isinstance(node, Either))
     return Either(operands) if len(operands) > 1 else name
 
@@ -51,17 +51,17 @@ def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Lay
     """The head of a function and a call in its body: flat, and as the layout writes them."""
     names = [f"p{index}{'x' * rng.randint(0, 20)}" for index in range(rng.randint(0, 6))]
     first_default, first_keyword = rng.randint(0, 7), rng.randint(0, 9)
-    parameters: list[Node] = [Atom("self")]
+    parameters: list[Node] = ["self"]
     for index, name in enumerate(names):
         if index == first_keyword:
-            parameters.append(Atom("*"))
+            parameters.append("*")
         default = rng.choice(["None", '"some text"', "_ORDERS_GET_PAUSE"])
         after = f" = {default}" if index >= first_default else ""
         parameters.append(Labelled(f"{name}: ", random_type(rng, 3), after))
     result = random_type(rng, 3)
     opening = f"async def f{number}{'y' * rng.randint(0, 30)}"
-    constant = Atom(f"_ORDERS_{'Z' * rng.randint(1, 60)}")
-    body = call("return await self._call", [constant, tuple_of(map(Atom, names))])
+    constant = f"_ORDERS_{'Z' * rng.randint(1, 60)}"
+    body = call("return await self._call", [constant, tuple_of(names)])
     text = f"    {opening}({', '.join(map(flat, parameters))}) -> {flat(result)}:\n        {flat(body)}"
 
     def lay(layout: Layout) -> str:
@@ -72,9 +72,7 @@ def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Lay
 
 @pytest.mark.parametrize("width", [40, 60, 88, 110])
 def test_signatures_and_calls_break_where_ruff_breaks_them(tmp_path: Path, width: int) -> None:
-    seed = random.SystemRandom().randrange(2**32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     samples = [random_function(rng, number) for number in range(300)]
     ours = "class A:\n" + "\n\n".join(lay(Layout(width)) for _, lay in samples) + "\n"
     flat_text = "class A:\n" + "\n\n".join(text for text, _ in samples) + "\n"
@@ -82,9 +80,7 @@ def test_signatures_and_calls_break_where_ruff_breaks_them(tmp_path: Path, width
 
 
 def test_string_defaults_are_quoted_as_ruff_quotes_them(tmp_path: Path) -> None:
-    seed = random.SystemRandom().randrange(2**32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     values: list[str | bytes] = [
         "".join(rng.choices("'\"\\aé\n\x7f", k=rng.randint(0, 6))) for _ in range(300)
     ]
@@ -95,9 +91,7 @@ def test_string_defaults_are_quoted_as_ruff_quotes_them(tmp_path: Path) -> None:
 
 
 def test_docstrings_read_back_as_they_were_and_are_left_alone_by_ruff(tmp_path: Path) -> None:
-    seed = random.SystemRandom().randrange(2**32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     pieces = ["word", " ", "\n", "\n    ", "\\", '"', '"""', "'", "é", "\t", "\x00", "\\d", "\u202e"]
     texts = ["".join(rng.choices(pieces, k=rng.randint(1, 12))) for _ in range(400)]
     texts = [text for text in map(inspect.cleandoc, texts) if text.strip()]
@@ -119,9 +113,7 @@ def without_layout(text: str) -> list[str]:
 
 
 def test_imports_stand_in_the_order_of_isort(tmp_path: Path) -> None:
-    seed = random.SystemRandom().randrange(2**32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     (tmp_path / "pyproject.toml").write_text('[tool.ruff]\nline-length = 88\nlint.select = ["I"]\n')
     (tmp_path / "own.py").touch()
     modules = "datetime collections.abc uuid msgspec Zope.x own b_2 b10 B9 shop shop.stubs.sub shop.contract shop.a.b"

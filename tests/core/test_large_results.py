@@ -1,4 +1,4 @@
-"""A result that is too large to be sent by the core is not encoded again."""
+"""Large results: they are encoded once, and read to their place."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import pytest
 
 import rpcfw
 from rpcfw.dispatcher import ServedMethod
+from rpcfw.wire.reader import SCRATCH_BYTES
+from tests.calls.place import connection_of
 
 
 @rpcfw.service
@@ -22,3 +24,14 @@ async def test_a_large_result_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -
     async with rpcfw.serve(Books()) as server, rpcfw.connect(server.endpoint) as client:
         assert len(await client.stub(Books).text(20_000)) == 20_000
     assert not again
+
+
+async def test_after_large_results_only_the_beginning_of_the_next_is_read_by_itself() -> None:
+    async with rpcfw.serve(Books()) as server, rpcfw.connect(server.endpoint) as client:
+        books = client.stub(Books)
+        for _ in range(8):
+            await books.text(300_000)
+        session = connection_of(client).session
+        assert len(session.get_buffer(-1)) < SCRATCH_BYTES
+        await books.text(1)
+        assert len(session.get_buffer(-1)) == SCRATCH_BYTES

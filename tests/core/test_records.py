@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from rpcfw import core
 from rpcfw.codec.records import quick_decoder
+from rpcfw.core import choice
 
 SEED = 20_261_218
 
@@ -46,6 +46,14 @@ class Counted:
         self.number += 1
 
 
+@dataclasses.dataclass
+class Ending:
+    number: int
+
+    def __del__(self) -> None:
+        """It would be called for objects that the core has begun and given up."""
+
+
 ORDER = Order(
     number=7,
     lines=[Line("tea", 2, 1.5), Line("größe", -70_000, 0.0, "n" * 300), Line("", 2**40, 1e300, "")],
@@ -74,17 +82,17 @@ def decoders(declared: Any) -> tuple[Any, Left]:
 
 @pytest.fixture(autouse=True)
 def _is_compiled() -> None:
-    if core.records is None:
+    if choice.records is None:
         assert decoders(Order)[0].__class__ is Left  # all is left to msgspec
 
 
 def test_what_fits_exactly_is_decoded_in_the_core() -> None:
     decode, left = decoders(Order)
     assert decode(msgspec.msgpack.encode(ORDER)) == ORDER
-    assert left.calls == (core.records is None)
+    assert left.calls == (choice.records is None)
     data = dataclasses.asdict(ORDER)
     assert decode(msgspec.msgpack.encode(dict(reversed(data.items())))) == ORDER
-    assert left.calls == 2 * (core.records is None)
+    assert left.calls == 2 * (choice.records is None)
 
 
 @pytest.mark.parametrize(
@@ -101,8 +109,9 @@ def test_what_is_to_be_converted_is_left_to_msgspec(line: dict[str, Any], expect
     assert left.calls == 1
 
 
-def test_classes_that_do_more_than_keep_their_fields_are_left_to_msgspec() -> None:
-    decode, left = decoders(list[Counted])
+@pytest.mark.parametrize("declared", [Counted, Ending])
+def test_classes_that_do_more_than_keep_their_fields_are_left_to_msgspec(declared: Any) -> None:
+    decode, left = decoders(list[declared])
     assert decode is left
 
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from asyncio.tasks import _enter_task, _leave_task  # type: ignore[attr-defined]  # what a nested loop needs
 from contextvars import ContextVar
 from typing import Any
+
+import pytest
 
 import rpcfw
 
@@ -19,6 +22,7 @@ class Tasks:
     def __init__(self) -> None:
         self.others: set[asyncio.Task[Any]] = set()
         self.future: asyncio.Future[int] | None = None
+        self.waiting: asyncio.Task[Any] | None = None
 
     async def quick(self) -> None:
         pass
@@ -52,6 +56,23 @@ class Tasks:
             self.future = asyncio.get_running_loop().create_future()
             asyncio.get_running_loop().call_later(0, self.future.set_result, 7)
         return await self.future
+
+    async def wait(self) -> None:
+        self.waiting = asyncio.current_task()
+        await asyncio.Event().wait()
+
+    async def close(self) -> list[str]:
+        """What it is told that closes its own coroutine, before it has waited and after that."""
+        run: Any = asyncio.current_task()
+        errors = []
+        for _ in range(2):
+            for end in (run.get_coro().close, lambda: run.get_coro().send(None)):
+                try:
+                    end()
+                except ValueError as error:
+                    errors.append(str(error))
+            await asyncio.sleep(0)
+        return errors
 
     async def cancelled(self) -> str:
         task = asyncio.current_task()
@@ -93,6 +114,57 @@ async def test_handlers_that_begin_together_wait_for_one_future() -> None:
 async def test_a_handler_that_is_cancelled_before_it_waits_hears_why() -> None:
     async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Tasks).cancelled() == "enough"
+
+
+@rpcfw.service
+class Nesting:
+    """A handler that runs the loop, as nest_asyncio allows and notebooks do."""
+
+    is_open = False
+
+    async def wait(self) -> bool:
+        """Whether `open` was called while this ran the loop."""
+        loop: Any = asyncio.get_running_loop()
+        task: Any = asyncio.current_task()
+        ready = len(loop._ready)
+        _leave_task(loop, task)
+        for _ in range(20):
+            loop.call_soon(int)  # so that it does not wait for anything else
+            loop._run_once()
+        while len(loop._ready) < ready:  # the outer turn has counted them
+            loop.call_soon(int)
+        _enter_task(loop, task)
+        return self.is_open
+
+    async def open(self) -> None:
+        self.is_open = True
+
+
+async def test_a_handler_that_runs_the_loop_does_not_hold_up_its_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(asyncio, "_nest_patched", True, raising=False)
+    async with rpcfw.serve(Nesting()) as server, rpcfw.connect(server.endpoint) as client:
+        stub = client.stub(Nesting)
+        assert await asyncio.gather(stub.wait(), stub.open()) == [True, None]
+
+
+async def test_a_caller_is_answered_whose_handler_somebody_closes() -> None:
+    tasks = Tasks()
+    async with rpcfw.serve(tasks) as server, rpcfw.connect(server.endpoint) as client:
+        call = asyncio.create_task(client.stub(Tasks).wait())
+        while tasks.waiting is None:
+            await asyncio.sleep(0)
+        run: Any = tasks.waiting.get_coro()
+        run.close()
+        with pytest.raises(rpcfw.RpcError, match="GeneratorExit"):
+            await call
+        tasks.waiting.cancel()
+
+
+async def test_a_handler_cannot_end_or_resume_its_own_coroutine() -> None:
+    async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
+        assert await client.stub(Tasks).close() == ["coroutine already executing"] * 4
 
 
 if sys.version_info >= (3, 12):

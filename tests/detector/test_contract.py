@@ -10,17 +10,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rpcfw.detector import FailureDetector, Misses, PhiAccrual
+from rpcfw.detector import FailureDetector, HeartbeatTimeout, PhiAccrual
 
 Make = Callable[[], FailureDetector]
 
 
 def _misses() -> FailureDetector:
-    return Misses(3.0, 3)
+    return HeartbeatTimeout(3.0, 3)
 
 
 def _odd_misses() -> FailureDetector:
-    return Misses(0.1, 7)
+    return HeartbeatTimeout(0.1, 7)
 
 
 def _phi() -> FailureDetector:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from rpcfw.detector import Judgement, Outlier, OutlierRules
+from rpcfw.detector import EjectionDecision, Outlier, OutlierRules
 
 
 def fleet(count: int, rules: OutlierRules | None = None) -> Outlier:
@@ -20,12 +20,12 @@ def fleet(count: int, rules: OutlierRules | None = None) -> Outlier:
     return outlier
 
 
-def fail(outlier: Outlier, node_id: str, now: float, times: int = 5) -> Judgement | None:
+def fail(outlier: Outlier, node_id: str, now: float, times: int = 5) -> EjectionDecision | None:
     """Let so many calls of a node fail; what the last one led to."""
-    judgement = None
+    decision = None
     for _ in range(times):
-        judgement = outlier.failed(node_id, now)
-    return judgement
+        decision = outlier.failed(node_id, now)
+    return decision
 
 
 # failures in a row
@@ -34,8 +34,10 @@ def fail(outlier: Outlier, node_id: str, now: float, times: int = 5) -> Judgemen
 def test_five_failures_in_a_row_eject_a_node_for_thirty_seconds() -> None:
     outlier = fleet(4)
     assert fail(outlier, "a", 1.0, 4) is None
-    judgement = outlier.failed("a", 1.0)
-    assert judgement == Judgement("a", True, 31.0, "calls that failed in a row: 5; it gets no calls for 30 s")
+    decision = outlier.failed("a", 1.0)
+    assert decision == EjectionDecision(
+        "a", True, 31.0, "calls that failed in a row: 5; it gets no calls for 30 s"
+    )
     assert outlier.is_ejected("a", 1.0)
     assert not outlier.is_ejected("b", 1.0)
     assert outlier.ejected(1.0) == {"a"}
@@ -84,7 +86,7 @@ def test_a_sweep_tells_who_is_back() -> None:
     assert outlier.next_look() == 30.0
     assert outlier.sweep(30.0) == []
     assert outlier.next_look() == 31.0, "the time of a node comes before the next comparison"
-    assert outlier.sweep(31.0) == [Judgement("a", False, 31.0, "its time is over")]
+    assert outlier.sweep(31.0) == [EjectionDecision("a", False, 31.0, "its time is over")]
     assert outlier.sweep(31.0) == []
     assert outlier.next_look() == 40.0
 
@@ -92,10 +94,10 @@ def test_a_sweep_tells_who_is_back() -> None:
 def test_a_node_that_fails_at_once_again_stays_out_longer_each_time() -> None:
     outlier, now, times = fleet(4), 1.0, []
     for _ in range(14):
-        judgement = fail(outlier, "a", now)
-        assert judgement is not None
-        times.append(judgement.until - now)
-        now = judgement.until
+        decision = fail(outlier, "a", now)
+        assert decision is not None
+        times.append(decision.until - now)
+        now = decision.until
         outlier.sweep(now)
     assert times == [30, 60, 90, 120, 150, 180, 210, 240, 270, 300, 300, 300, 300, 300]
 
@@ -103,9 +105,9 @@ def test_a_node_that_fails_at_once_again_stays_out_longer_each_time() -> None:
 def test_each_interval_in_which_it_answers_takes_one_ejection_off() -> None:
     outlier, now = fleet(4), 1.0
     for _ in range(3):
-        judgement = fail(outlier, "a", now)
-        assert judgement is not None
-        now = judgement.until
+        decision = fail(outlier, "a", now)
+        assert decision is not None
+        now = decision.until
         outlier.sweep(now)
     for _ in range(2):
         now += 10.0
@@ -113,17 +115,17 @@ def test_each_interval_in_which_it_answers_takes_one_ejection_off() -> None:
         outlier.sweep(now)
     now += 10.0
     outlier.sweep(now)  # no calls: says nothing
-    judgement = fail(outlier, "a", now)
-    assert judgement is not None
-    assert judgement.until - now == 60.0
+    decision = fail(outlier, "a", now)
+    assert decision is not None
+    assert decision.until - now == 60.0
 
 
 def test_a_node_that_fails_before_the_sweep_is_ejected_twice_in_a_row() -> None:
     outlier = fleet(4)
     fail(outlier, "a", 1.0)
-    judgement = fail(outlier, "a", 31.5)
-    assert judgement is not None
-    assert judgement.until == 91.5
+    decision = fail(outlier, "a", 31.5)
+    assert decision is not None
+    assert decision.until == 91.5
     assert outlier.sweep(32.0) == []
     assert outlier.ejected(90.0) == {"a"}
 
@@ -169,10 +171,12 @@ def test_nodes_come_back_when_those_that_were_well_leave() -> None:
     outlier = fleet(6)
     for number, node_id in enumerate("abc"):
         fail(outlier, node_id, 1.0 + number)
-    assert outlier.forget("d") == [Judgement("a", False, 31.0, "of 5 nodes that are left too many were out")]
+    assert outlier.forget("d") == [
+        EjectionDecision("a", False, 31.0, "too many of the 5 remaining nodes were ejected")
+    ]
     assert outlier.ejected(5.0) == {"b", "c"}
     assert outlier.forget("e") == []
-    assert [judgement.node_id for judgement in outlier.forget("f")] == ["b"]
+    assert [decision.node_id for decision in outlier.forget("f")] == ["b"]
     assert outlier.ejected(5.0) == {"c"}
     assert outlier.forget("b") == []
     assert outlier.forget("a")[0].node_id == "c", "the last node is never out"
@@ -212,9 +216,9 @@ def test_forgotten_and_unknown_nodes_leave_nothing_behind() -> None:
     assert len(outlier._records) == 3
     outlier.add("a")
     assert fail(outlier, "a", 3.0, 4) is None, "it begins anew"
-    judgement = outlier.failed("a", 3.0)
-    assert judgement is not None
-    assert judgement.until - 3.0 == 30.0, "and its times out are forgotten"
+    decision = outlier.failed("a", 3.0)
+    assert decision is not None
+    assert decision.until - 3.0 == 30.0, "and its times out are forgotten"
 
 
 def test_to_add_a_node_again_changes_nothing() -> None:
@@ -259,9 +263,9 @@ def test_a_node_whose_success_rate_is_far_below_the_average_is_ejected(
     outlier = fleet(len(of))
     rates(outlier, of)
     assert outlier.sweep(9.9) == []
-    judgements = outlier.sweep(10.0)
-    print(judgements)
-    assert {judgement.node_id for judgement in judgements} == ejected == outlier.ejected(10.0)
+    decisions = outlier.sweep(10.0)
+    print(decisions)
+    assert {decision.node_id for decision in decisions} == ejected == outlier.ejected(10.0)
 
 
 def test_the_reason_of_a_bad_success_rate_has_the_numbers() -> None:
@@ -285,7 +289,7 @@ def test_a_node_that_is_out_is_not_compared() -> None:
     outlier = fleet(6)
     fail(outlier, "f", 1.0)
     rates(outlier, {"a": (60, 40), **dict.fromkeys("bcde", (100, 0))})
-    assert [judgement.node_id for judgement in outlier.sweep(10.0)] == ["a"]
+    assert [decision.node_id for decision in outlier.sweep(10.0)] == ["a"]
 
 
 def test_success_rates_can_be_left_out() -> None:
@@ -298,7 +302,7 @@ def test_the_worst_are_ejected_first_where_not_all_can_be() -> None:
     rules = OutlierRules(max_ejected=0.1, success_rate_stdev=1.0)
     outlier = fleet(10, rules)
     rates(outlier, {"a": (70, 30), "b": (50, 50), "c": (60, 40), **dict.fromkeys("defghij", (100, 0))})
-    assert [judgement.node_id for judgement in outlier.sweep(10.0)] == ["b"]
+    assert [decision.node_id for decision in outlier.sweep(10.0)] == ["b"]
 
 
 # latency
@@ -316,10 +320,10 @@ def latencies(outlier: Outlier, of: Mapping[str, float], now: float = 5.0, calls
 def test_a_node_twenty_times_slower_than_the_others_is_ejected_where_that_is_asked_for() -> None:
     outlier = fleet(5, SLOW)
     latencies(outlier, {"a": 0.1, "b": 0.005, "c": 0.005, "d": 0.004, "e": 0.006})
-    (judgement,) = outlier.sweep(10.0)
-    print(judgement)
-    assert judgement.node_id == "a"
-    assert judgement.why == (
+    (decision,) = outlier.sweep(10.0)
+    print(decision)
+    assert decision.node_id == "a"
+    assert decision.why == (
         "its calls took 100.0 ms on the average, 5.0 ms on the median of 5 nodes; it gets no calls for 30 s"
     )
     assert outlier.next_look() == 20.0
@@ -349,7 +353,7 @@ def test_a_slow_node_stays_unless_it_is_surely_slow(
 def test_the_slowest_are_ejected_first_where_not_all_can_be() -> None:
     outlier = fleet(5, OutlierRules(slow_factor=5.0, max_ejected=0.2))
     latencies(outlier, {"a": 0.1, "b": 0.2, "c": 0.005, "d": 0.005, "e": 0.005})
-    assert [judgement.node_id for judgement in outlier.sweep(10.0)] == ["b"]
+    assert [decision.node_id for decision in outlier.sweep(10.0)] == ["b"]
 
 
 def test_latencies_of_each_interval_are_judged_on_their_own() -> None:
@@ -371,9 +375,9 @@ def test_what_a_broken_node_costs_over_ten_minutes() -> None:
     for step in range(60_000):
         now = step / 100
         if outlier.next_look() <= now:
-            for judgement in outlier.sweep(now):
+            for decision in outlier.sweep(now):
                 told += 1
-                print(f"{now:6.2f} s  {judgement.node_id} is back: {judgement.why}")
+                print(f"{now:6.2f} s  {decision.node_id} is back: {decision.why}")
         node_id = rng.choice([node_id for node_id in "abcde" if not outlier.is_ejected(node_id, now)])
         if node_id == "a" and 60 <= now < 360:
             failed += 1

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from rpcfw.detector import Judgement, Outlier, OutlierRules
+from rpcfw.detector import EjectionDecision, Outlier, OutlierRules
 
 STEPS = 50_000
 
@@ -50,10 +50,10 @@ class Modelled:
         back = self.outlier.forget(node_id)
         self.rows.pop(node_id, None)
         self.until.pop(node_id, None)
-        for judgement in back:
-            assert not judgement.ejected
-            assert self.until.pop(judgement.node_id) == judgement.until
-            assert all(judgement.until <= until for until in self.until.values()), "the soonest first"
+        for decision in back:
+            assert not decision.ejected
+            assert self.until.pop(decision.node_id) == decision.until
+            assert all(decision.until <= until for until in self.until.values()), "the soonest first"
         self.check()
 
     def succeeded(self, node_id: str, latency_s: float) -> None:
@@ -63,27 +63,27 @@ class Modelled:
         self.check()
 
     def failed(self, node_id: str) -> None:
-        judgement = self.outlier.failed(node_id, self.now)
+        decision = self.outlier.failed(node_id, self.now)
         if node_id not in self.rows or node_id in self.out():
-            assert judgement is None
+            assert decision is None
             return
         self.rows[node_id] += 1
         consecutive = self.rules.consecutive
         due = consecutive is not None and self.rows[node_id] >= consecutive
-        assert (judgement is not None) is (due and len(self.out()) < self.limit())
-        if judgement is not None:
-            self._eject(judgement)
+        assert (decision is not None) is (due and len(self.out()) < self.limit())
+        if decision is not None:
+            self._eject(decision)
         self.check()
 
     def sweep(self) -> None:
         over = {node_id for node_id, until in self.until.items() if until <= self.now}
-        for judgement in self.outlier.sweep(self.now):
-            if judgement.ejected:
-                assert judgement.node_id not in self.out()
-                self._eject(judgement)
+        for decision in self.outlier.sweep(self.now):
+            if decision.ejected:
+                assert decision.node_id not in self.out()
+                self._eject(decision)
             else:
-                over.remove(judgement.node_id)
-                assert self.until.pop(judgement.node_id) == judgement.until
+                over.remove(decision.node_id)
+                assert self.until.pop(decision.node_id) == decision.until
                 self.returns += 1
         assert not over, f"{over} should have been told of"
         assert self.outlier.next_look() > self.now
@@ -105,12 +105,12 @@ class Modelled:
         if self.rows:
             self.most_out = max(self.most_out, len(out) / len(self.rows))
 
-    def _eject(self, judgement: Judgement) -> None:
+    def _eject(self, decision: EjectionDecision) -> None:
         rules = self.rules
-        length_s = judgement.until - self.now
+        length_s = decision.until - self.now
         assert rules.ejection_s - 1e-6 <= length_s <= rules.max_ejection_s + 1e-6
-        self.until[judgement.node_id] = judgement.until
-        self.rows[judgement.node_id] = 0
+        self.until[decision.node_id] = decision.until
+        self.rows[decision.node_id] = 0
         self.ejections += 1
 
 

@@ -62,11 +62,16 @@ def shown(name: str, value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else f"{value:,}"
 
 
+def exported(package: Any) -> set[str]:
+    """What a package exports, but for the older names of it."""
+    return {*package.__all__} - {row[0].strip("`") for row in table("docs/renamed.md", "older name")}
+
+
 @pytest.mark.parametrize(
     ("page", "header", "options"),
     [
         ("docs/servers.md", "`rpcfw.Limits`", rpcfw.Limits),
-        ("docs/servers.md", "`rpcfw.Settings`", rpcfw.Settings),
+        ("docs/servers.md", "`rpcfw.ConnectionLimits`", rpcfw.ConnectionLimits),
         ("docs/servers.md", "`rpcfw.ConnectionOptions`", rpcfw.ConnectionOptions),
         ("docs/clusters.md", "`rpcfw.ClusterOptions`", rpcfw.ClusterOptions),
         ("docs/failures.md", "`OutlierRules`", OutlierRules),
@@ -121,7 +126,7 @@ def test_every_policy_is_listed(page: str, header: str, package: Any) -> None:
     method = {"balancer": "pick", "router": "route", "breaker": "enter", "detector": "heartbeat"}[header]
     policies = {
         name
-        for name in package.__all__
+        for name in exported(package)
         if hasattr(getattr(package, name), method)
         and not getattr(getattr(package, name), "_is_protocol", False)
     }
@@ -133,8 +138,12 @@ def test_every_middleware_is_told_of() -> None:
         (ROOT / page).read_text(encoding="utf-8")
         for page in ("docs/calls.md", "docs/retries.md", "docs/overload.md")
     )
-    # in memory is what `Dedupe` has unless it is given a store
-    untold = [name for name in rpcfw.middleware.__all__ if f"`{name}" not in text and name != "DedupeMemory"]
+    # in memory is what `IdempotencyCache` has unless it is given a store
+    untold = [
+        name
+        for name in exported(rpcfw.middleware)
+        if f"`{name}" not in text and name != "MemoryIdempotencyStore"
+    ]
     assert not untold
 
 
@@ -158,7 +167,7 @@ def test_the_table_of_balancers_is_that_of_the_committed_results() -> None:
                 f"{document['pick_us'][result['policy']]['10']:.1f} µs",
             ]
         )
-    assert table("docs/balancing.md", "policy") == expected
+    assert table("docs/benchmarks.md", "policy") == expected
 
 
 def test_the_committed_results_are_what_the_benchmark_gives() -> None:
@@ -179,8 +188,9 @@ def test_the_plots_are_drawn_from_the_committed_results() -> None:
 
 def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_results() -> None:
     text = (ROOT / "docs/benchmarks.md").read_text(encoding="utf-8")
-    found = load(ROOT / "benchmarks/results/latest.json")
-    assert filled(text, found) == text, (
+    results = ROOT / "benchmarks/results/latest.json"
+    found = load(results)
+    assert filled(text, results) == text, (
         "python -m benchmarks.page benchmarks/results/latest.json docs/benchmarks.md"
     )
     plots_of_page = re.findall(r"\]\((benchmark-[\w-]+\.svg)\)", text)
@@ -217,7 +227,8 @@ def test_every_option_of_a_method_is_listed() -> None:
         for row in table("docs/interfaces.md", "option")
         for name in _CODE.findall(row[0])
     }
-    assert listed == set(inspect.signature(rpcfw.method).parameters)
+    parameters = inspect.signature(rpcfw.method).parameters.values()
+    assert listed == {parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY}
 
 
 def test_the_layers_are_those_of_the_import_contract() -> None:
@@ -266,11 +277,12 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
 
 def test_the_readme_promises_no_more_speed_than_was_measured() -> None:
     text = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert "over 25 times the calls per second of grpc.aio, over 3 times those of the" in text
+    assert "over 25 times the calls per second of grpc.aio, over 4 times those of the" in text
     assert "over a million items a second in a stream" in text
     aims = criteria(load(ROOT / "benchmarks/results/latest.json"))
-    told = [aim for aim in aims if re.search("64 in flight, over|server stream, items a second", aim.what)]
-    assert [(aim.asked, aim.met) for aim in told] == [(25.0, True), (3.0, True), (1e6, True)]
+    told = [aim for aim in aims if re.search("64 in flight, over|server stream, items per second", aim.what)]
+    assert len(told) == 3
+    assert all((aim.measured or 0) > promised for aim, promised in zip(told, (25, 4, 1e6), strict=True))
 
 
 def _without_code(page: Path) -> str:

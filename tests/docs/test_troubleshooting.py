@@ -7,7 +7,11 @@ import re
 from tests.docs.messages import is_said, texts_of
 from tests.docs.pages import ROOT
 
-OF_OTHERS = {"RuntimeWarning: coroutine '...' was never awaited"}
+OF_OTHERS = {
+    "RuntimeWarning: coroutine '...' was never awaited",
+    "async def functions are not natively supported",
+    "object ReplyStream can't be used in 'await' expression",
+}
 
 
 def test_every_message_of_the_troubleshooting_page_is_one_that_the_code_has() -> None:

@@ -18,11 +18,12 @@ import pytest
 from rich.console import Console
 
 import rpcfw
+from examples.processes import ServerFailed
 from examples.search import discovery
-from examples.search.cluster import ServerFailed, ServerProcess, Setting, running, start_all
+from examples.search.cluster import SearchProcess, SharedOptions, running, start_all
 from examples.search.contract import Count
 from examples.search.demo import commands_to_try, registry_to_try
-from examples.search.discovery import OWN, Found, meeting_place, problem_of
+from examples.search.discovery import OWN, FoundRegistry, meeting_place, problem_of
 from examples.search.fleet import Fleet
 from examples.search.index import Index
 from examples.search.screen import screen
@@ -42,16 +43,16 @@ PROJECT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-async def setting(tmp_path: Path) -> AsyncIterator[Setting]:
+async def setting(tmp_path: Path) -> AsyncIterator[SharedOptions]:
     async with meeting_place() as found:
-        yield Setting(found.url, tmp_path / "index", max_files=1)
+        yield SharedOptions(found.url, tmp_path / "index", max_files=1)
 
 
 async def test_no_server_process_is_left_when_the_demo_is_cancelled_even_if_one_is_stopped(
-    setting: Setting,
+    setting: SharedOptions,
 ) -> None:
     pids: list[int] = []
-    stopped: list[ServerProcess] = []
+    stopped: list[SearchProcess] = []
     started = asyncio.Event()
 
     async def demonstrate() -> None:
@@ -75,7 +76,7 @@ async def test_no_server_process_is_left_when_the_demo_is_cancelled_even_if_one_
         await stopped[0].check()
 
 
-async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting: Setting) -> None:
+async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting: SharedOptions) -> None:
     async with running({"a": 100}, setting) as (server,):
         await start_all([server])
         await server.check()
@@ -88,7 +89,7 @@ async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting
 
 
 async def test_a_server_that_is_killed_and_started_again_is_found_through_the_registry(
-    setting: Setting,
+    setting: SharedOptions,
 ) -> None:
     async with running({"a": 300}, setting) as (server,), rpcfw.connect(setting.registry) as client:
         stub = SearchStub(client)
@@ -103,7 +104,7 @@ async def test_a_server_that_is_killed_and_started_again_is_found_through_the_re
         assert (await stub.status()).pid == server.pid != first
 
 
-async def test_a_server_ends_with_the_process_that_holds_its_stdin(setting: Setting) -> None:
+async def test_a_server_ends_with_the_process_that_holds_its_stdin(setting: SharedOptions) -> None:
     command = [sys.executable, "-m", "examples.search.server", "--registry", setting.registry, "--files", "1"]
     server = await asyncio.create_subprocess_exec(
         *command, "--attached", cwd=PROJECT, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
@@ -170,7 +171,7 @@ class Shown:
         memory = {"mem": MemoryTransport()}
         store = MemoryStore()
         timeline = Timeline()
-        server = ServerProcess("a", 100, Setting("", Path(), None))
+        server = SearchProcess("a", 100, SharedOptions("", Path(), None))
         fleet = Fleet([server], timeline)
         options = rpcfw.ClusterOptions(on_event=fleet.heard, breaker=ConsecutiveFailures)
         implementation = SearchServer(Index(), "a")
@@ -309,8 +310,8 @@ def in_venv(command: str) -> list[str]:
 
 
 def test_after_the_demo_one_goes_on_where_others_can_be_met_too() -> None:
-    assert registry_to_try(Found("zeroconf://127.0.0.1?group=demo-1", "")) == "zeroconf://"
-    assert registry_to_try(Found("etcd://10.0.0.5:2379", "")) == "etcd://10.0.0.5:2379"
-    own = registry_to_try(Found("rpcfw://127.0.0.1:45678", ""))
+    assert registry_to_try(FoundRegistry("zeroconf://127.0.0.1?group=demo-1", "")) == "zeroconf://"
+    assert registry_to_try(FoundRegistry("etcd://10.0.0.5:2379", "")) == "etcd://10.0.0.5:2379"
+    own = registry_to_try(FoundRegistry("rpcfw://127.0.0.1:45678", ""))
     (_, (registry,)), *_ = commands_to_try(own)
     assert registry.endswith("registry --listen tcp://127.0.0.1:7400")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import random
 import sys
 from functools import cache
@@ -13,8 +12,9 @@ import msgspec
 import pytest
 
 from examples.search.corpus import python_files, read_source, stdlib_root
-from examples.search.index import Index, Line, Match
+from examples.search.index import Index, Match, MatchingLine
 from examples.search.query import Query, QueryError, Term, spellings
+from tests.seed import seeded_rng
 
 
 @dataclasses.dataclass(frozen=True, slots=True, repr=False)
@@ -122,9 +122,7 @@ def random_terms(corpus: Corpus, rng: random.Random, count: int) -> list[Term]:
 
 @pytest.mark.slow
 def test_finds_what_reading_every_word_of_the_standard_library_finds(stdlib: Corpus) -> None:
-    seed = int(os.environ.get("RPCFW_TEST_SEED", random.SystemRandom().randrange(1 << 32)))
-    print(f"replay with RPCFW_TEST_SEED={seed}")
-    for term in random_terms(stdlib, random.Random(seed), 12):
+    for term in random_terms(stdlib, seeded_rng(), 12):
         expected = lines_by_reading(stdlib, term)
         matches = stdlib.index.search(Query((term,)))
         assert {match.document.path: match.occurrences for match in matches} == {
@@ -230,9 +228,9 @@ def test_files_that_match_equally_well_are_ordered_by_path() -> None:
 def test_lines_are_numbered_stripped_and_cut() -> None:
     text = f"first\n\n    second = 2\r\n\fthird {'x' * 300}\n"
     (match,) = search(index_of(a=text), "third")
-    assert list(match.lines()) == [Line(4, f"third {'x' * 194}")]
+    assert list(match.lines()) == [MatchingLine(4, f"third {'x' * 194}")]
     (match,) = search(index_of(a=text), "second")
-    assert list(match.lines()) == [Line(3, "second = 2")]
+    assert list(match.lines()) == [MatchingLine(3, "second = 2")]
 
 
 def test_a_line_with_several_occurrences_is_listed_once() -> None:
@@ -248,7 +246,7 @@ def test_a_document_of_the_same_path_replaces_the_earlier_one() -> None:
     assert search(index, "old") == []
     assert paths(search(index, "new")) == ["a"]
     assert (index.documents, index.words, index.size_bytes) == (2, 2, len("new" + "other"))
-    assert list(before.lines()) == [Line(1, "old text")], "a match found earlier stays as it was"
+    assert list(before.lines()) == [MatchingLine(1, "old text")], "a match found earlier stays as it was"
 
 
 def test_a_document_added_later_is_found_at_once() -> None:

@@ -27,7 +27,7 @@ from examples.search.index import Index
 from examples.search.server import SearchServer
 from examples.search.stubs import SearchStub
 from examples.search.traffic import TIMES_ASKED, Attempts, Traffic, Turn, percentile
-from examples.search.trouble import SLOW_S, Trouble, Word
+from examples.search.trouble import SLOW_S, Behaviour, Trouble
 from examples.search.workload import (
     Question,
     count_question,
@@ -356,23 +356,23 @@ def test_percentiles_are_those_of_the_nearest_rank() -> None:
 
 async def test_a_server_does_as_it_is_told_line_by_line() -> None:
     trouble, lines = Trouble(), asyncio.StreamReader()
-    heeding = asyncio.create_task(trouble.heed(lines))
+    following = asyncio.create_task(trouble.follow(lines))
     question = count_question("animal", [Count(2, 5)])
     async with stub_of(SearchServer(small_index(), "a"), on_server=[trouble]) as stub:
-        for word in (Word.FAILING, Word.WELL):
+        for word in (Behaviour.FAILING, Behaviour.HEALTHY):
             lines.feed_data(f"{word.value}\n".encode())
-            while trouble.word is not word:
+            while trouble.behaviour is not word:
                 await asyncio.sleep(0)
             traffic = Traffic(stub, [question], callers=1)
             await traffic.ask(question)
-            assert traffic.failed == (word is Word.FAILING)
+            assert traffic.failed == (word is Behaviour.FAILING)
     lines.feed_eof()
-    await heeding
+    await following
 
 
 async def test_a_slow_server_takes_longer_by_a_known_time(virtual_clock: VirtualClock) -> None:
     trouble = Trouble()
-    trouble.word = Word.SLOW
+    trouble.behaviour = Behaviour.SLOW
     async with stub_of(SearchServer(small_index(), "a"), on_server=[trouble]) as stub:
         await stub.count("animal")
         before_s = virtual_clock.elapsed_s

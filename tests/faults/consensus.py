@@ -20,9 +20,9 @@ from pathlib import Path
 
 import uvloop
 
-from examples.consensus.demo.board import Board
 from examples.consensus.demo.cluster import Cluster
 from examples.consensus.demo.load import Load, Verdict
+from examples.consensus.demo.status_monitor import StatusMonitor
 from tests.faults.report import show
 
 FAULTS = ("SIGKILL", "SIGSTOP", "partition")
@@ -33,11 +33,11 @@ LONGEST_S = 2.0
 """Of a fault. Elections take a fraction of it, so that some faults end amid one."""
 
 
-async def do_round(cluster: Cluster, board: Board, rng: random.Random) -> str:
+async def do_round(cluster: Cluster, monitor: StatusMonitor, rng: random.Random) -> str:
     """One fault for one server, every other time the leader; and sometimes another one before it is over."""
     names = [*cluster.servers]
     fault = rng.choice(FAULTS)
-    name = await board.leader() if rng.random() < 0.5 else rng.choice(names)
+    name = await monitor.leader() if rng.random() < 0.5 else rng.choice(names)
     server = cluster.servers[name]
     lasts_s = rng.uniform(0.1, LONGEST_S)
     if fault == "SIGKILL":
@@ -65,14 +65,14 @@ async def play(rounds: int, seed: int, history: Path | None) -> tuple[Verdict, C
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory(prefix="rpcfw-faults-") as folder:
         cluster = Cluster(Path(folder), SERVERS)
-        board = Board(cluster)
+        monitor = StatusMonitor(cluster)
         load = Load(cluster.addresses, WRITERS, WRITES_PER_S, rng)
         async with cluster.running():
-            watching, writing = asyncio.create_task(board.watch()), asyncio.create_task(load.run())
+            watching, writing = asyncio.create_task(monitor.watch()), asyncio.create_task(load.run())
             try:
                 await load.accepted_after(0.0)
                 for number in range(1, rounds + 1):
-                    faults[await do_round(cluster, board, rng)] += 1
+                    faults[await do_round(cluster, monitor, rng)] += 1
                     await load.accepted_after(loop.time())
                     if number % 5 == 0 or number == rounds:
                         show(f"round {number} of {rounds}, {load.writes:,} writes")

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import uvloop
 
-from examples.consensus.demo.board import Board
 from examples.consensus.demo.cluster import Cluster
 from examples.consensus.demo.load import Load
+from examples.consensus.demo.status_monitor import StatusMonitor
 from tests.faults.report import show
 
 SERVERS = 3
@@ -34,17 +34,17 @@ IDLE_S = 5.0
 async def time_elections(cluster: Cluster, kills: int) -> list[float]:
     """Seconds from each SIGKILL of the leader to the next write that is accepted."""
     loop, took_s = asyncio.get_running_loop(), list[float]()
-    board, load = Board(cluster), Load(cluster.addresses, WRITERS, WRITES_PER_S, random.Random())
-    watching, writing = asyncio.create_task(board.watch()), asyncio.create_task(load.run())
+    monitor, load = StatusMonitor(cluster), Load(cluster.addresses, WRITERS, WRITES_PER_S, random.Random())
+    watching, writing = asyncio.create_task(monitor.watch()), asyncio.create_task(load.run())
     try:
         await load.accepted_after(0.0)
         for number in range(1, kills + 1):
-            leader = await board.leader()
+            leader = await monitor.leader()
             begun = loop.time()
             await cluster.kill(leader)
             took_s.append(await load.accepted_after(begun + LAST_ANSWERS_S) - begun)
             await cluster.start(leader)
-            await board.caught_up(leader)
+            await monitor.caught_up(leader)
             if number % 5 == 0 or number == kills:
                 show(f"{number} of {kills} kills, the last one cost {took_s[-1]:.3f} s")
         load.stop()

@@ -113,7 +113,11 @@ class Run:
                 rpcfw.connect(self._urls["orders"]) as orders,
                 asyncio.timeout(60.0),
             ):
-                while await client.stub(Coordinator).unfinished() or self._read("orders", UNDECIDED):
+                while (
+                    await client.stub(Coordinator).unfinished()
+                    or self._read("orders", UNDECIDED)
+                    or any(" left in " in each for each in audit(self._read, PIECES, CENTS))
+                ):
                     await asyncio.sleep(0.1)
                 await self.told.ask(client, orders)
             for server in self._servers.values():

@@ -35,9 +35,9 @@ from rpcfw.connection.client import ClientConnection
 from rpcfw.connection.datagram import DatagramServer
 from rpcfw.connection.resources import Resources
 from rpcfw.stub import make_stub
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import REFUSED
-from rpcfw.wire.handshake import Settings
-from rpcfw.wire.reader import Budget
+from rpcfw.wire.handshake import ConnectionLimits
 from tests.fuzz.mutation import LARGE_BYTES, Conversation, Mutator
 from tests.fuzz.services import CALLS, EXPECTED, Streams, Unary
 from tests.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
@@ -48,12 +48,15 @@ HANG_S = 5.0
 MEMORY_LIMIT_MB = 50.0
 WARM_UP = 0.02
 """The share of the run after which memory is measured: pools and caches have filled by then."""
-CLIENT_SHARE, DATAGRAM_SHARE = 0.25, 0.05
+CLIENT_SHARE = 0.25
+"""The share of the frames that go to clients."""
+DATAGRAM_SHARE = 0.07
+"""The share of the conversations with servers that are sent as datagrams."""
 TIGHT = dataclasses.replace(
     QUIET,
     max_running=8,
     max_memory_bytes=400_000,
-    connection=Settings(
+    connection=ConnectionLimits(
         max_message_bytes=300_000, max_assemblies=2, max_streams=4, max_metadata_bytes=64, window_bytes=500
     ),
 )
@@ -116,6 +119,7 @@ class Fuzzer:
     """One run."""
 
     def __init__(self, frames: int, seed: int, findings: Findings, recorded: Recorded) -> None:
+        self._loop = asyncio.get_running_loop()
         self.frames = frames
         self.recorded = recorded
         self.findings = findings
@@ -132,20 +136,21 @@ class Fuzzer:
 
     async def run(self) -> None:
         """Feed frames until there were enough."""
-        loop = asyncio.get_running_loop()
-        loop.set_exception_handler(self._escaped)
+        self._loop.set_exception_handler(self._escaped)
         asked, answered = self.recorded
         to_server, to_client = Mutator(asked, self.rng), Mutator(answered, self.rng)
         for talk in asked.values():
             await self._serve([*talk])
-        started, shown = time.perf_counter(), 0
+        started, shown, to_clients = time.perf_counter(), 0, 0
         while self.findings.frames < self.frames:
             self.findings.connection += 1
-            road = self.rng.random()
-            if road < DATAGRAM_SHARE:
-                await self._send(to_server)
-            elif road < DATAGRAM_SHARE + CLIENT_SHARE:
+            fed = self.findings.frames
+            # Counted, not drawn: a run may have so few connections that chance leaves one side out.
+            if to_clients < fed * CLIENT_SHARE:
                 await self._call(to_client)
+                to_clients += self.findings.frames - fed
+            elif self.rng.random() < DATAGRAM_SHARE:
+                await self._send(to_server)
             else:
                 await self._serve(to_server.conversation(), to_server)
             if self.findings.frames >= self.frames * WARM_UP and not self.baseline:
@@ -223,7 +228,7 @@ class Fuzzer:
 
     async def _call(self, mutator: Mutator) -> None:
         """One connection of a client with calls in progress."""
-        client = ClientConnection("fake", self.resources, Settings(), lambda: None)
+        client = ClientConnection("fake", self.resources, ConnectionLimits(), lambda: None)
         link = FakeLink(client.session).open()
         talk = mutator.conversation()
         await self._feed(link, talk[:1], mutator)
@@ -257,10 +262,15 @@ class Fuzzer:
                 return
             self.findings.frames += 1
             for piece in mutator.pieces(frame) if mutator is not None else (frame,):
-                if not self._guard(link.deliver, piece):
-                    link.abort()
+                self._loop.call_soon(self._take, link, piece)
             if self.rng.random() < 0.5:
                 await asyncio.sleep(0)
+        await asyncio.sleep(0)
+
+    def _take(self, link: FakeLink, data: bytes) -> None:
+        """Let bytes arrive outside of any task, as from a loop: else the compiled core leaves requests to Python."""
+        if not self._guard(link.deliver, data):
+            link.abort()
 
     def _guard(self, receive: Callable[..., None], *arguments: Any) -> bool:
         """Hand over what has arrived; False when an exception came out or it took too long."""

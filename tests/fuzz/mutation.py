@@ -12,6 +12,8 @@ from rpcfw.wire.frames import CHUNK, HEADER, HEADER_BYTES, METADATA, ONEWAY, REQ
 
 LARGE_BYTES = 32 * 1024
 """Frames from this size on are chosen rarely, so that the run is not spent on copying."""
+HARMLESS_BITS = 6
+"""At a harmless place of a frame, a byte may change by 1 to 2 to the power of this: text stays ASCII."""
 _NUMBERS = (
     0, 1, 2, 15, 16, 17, 127, 128, 255, 256, 0x7FFF, 0x8000, 0xFFFF, 1 << 16, 1 << 18, (1 << 18) + 1, 1 << 24,
     (1 << 24) + 1, 0x7FFF_FFFF, 0x8000_0000, 0xFFFF_FFFE, 0xFFFF_FFFF,
@@ -58,6 +60,7 @@ class Mutator:
             self._chunk,
         ]
         gentle += gentle[:2]
+        self._of_bodies = gentle[:3]
         rough: list[Way] = [self._flip, self._field, self._truncate, self._lie, self._splice, self._byte]
         self._tempers: list[list[Way]] = [gentle, gentle, gentle + rough, rough]
         self._ways = gentle
@@ -80,6 +83,22 @@ class Mutator:
         for _ in range(self.rng.choice((1, 1, 1, 2, 3))):
             frame = self.rng.choice(self._ways)(frame)
         return frame
+
+    def spoil(self, frame: bytes, harmless: Sequence[int]) -> bytes:
+        """One frame with another body, mostly by one byte.
+
+        It takes a tenth of the time of `mutate`. The framing is right, so that a connection takes any number of them,
+        and most can be decoded, as the byte is at one of the `harmless` places: errors take far more time.
+        """
+        rng = self.rng
+        chance = rng.random()
+        if chance < 0.92 and harmless:
+            at = harmless[int(chance / 0.92 * len(harmless))]
+            return b"%b%c%b" % (frame[:at], frame[at] ^ (1 + rng.getrandbits(HARMLESS_BITS)), frame[at + 1 :])
+        if chance > 0.99 or len(frame) <= HEADER_BYTES:
+            return rng.choice(self._of_bodies)(frame)
+        at = rng.randrange(HEADER_BYTES, len(frame))
+        return b"%b%c%b" % (frame[:at], frame[at] ^ (1 + rng.getrandbits(7)), frame[at + 1 :])
 
     def datagram(self, frame: bytes) -> bytes:
         """A request made fit for a datagram: one-way, and more often than not naming its method."""

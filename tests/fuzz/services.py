@@ -148,6 +148,57 @@ class Unary:
         await asyncio.sleep(0)
 
 
+@dataclasses.dataclass
+class Line:
+    sku: str
+    count: int
+    price: float
+    note: str | None = None
+
+
+@dataclasses.dataclass
+class Order:
+    number: int
+    lines: list[Line]
+    is_paid: bool
+    data: bytes
+    notes: list[list[str | int]]
+    first: Line | None = None
+
+
+@rpcfw.service("fuzz.Orders")
+class Orders:
+    """Messages that the compiled core decodes itself, and handlers that end in each way."""
+
+    async def now(self, order: Order, count: int = 1) -> Order:
+        return order
+
+    async def later(self, order: Order) -> list[Line]:
+        if order.number % 16 == 5:
+            await asyncio.get_running_loop().create_future()
+        elif order.number % 2:
+            async with asyncio.timeout(60):
+                await asyncio.sleep(0)
+        return order.lines
+
+    async def seen(self, text: str, price: float, data: bytes | None = None) -> Line:
+        task = asyncio.current_task()
+        if text != "tea" and task is not None:
+            task.set_name(text)
+        return Line(text, len(rpcfw.current_call().arguments), price)
+
+    async def number(self, number: int) -> int:
+        return number
+
+    async def fail(self, order: Order) -> Order:
+        raise rpcfw.RpcError(rpcfw.Code.NOT_FOUND, "no such order")
+
+    @rpcfw.method(raises=[OutOfRange])
+    async def fail_later(self, number: int) -> None:
+        await asyncio.sleep(0)
+        raise OutOfRange(number)
+
+
 @rpcfw.service("fuzz.Streams")
 class Streams:
     """Streams out, in, and both ways."""
@@ -187,6 +238,16 @@ NODE = Node(
     Colour.BLUE,
     [Node(8, datetime(2026, 1, 1))],
     {"a": {1, 2}},
+)
+
+
+ORDER = Order(
+    number=6,
+    lines=[Line("tea", 2, 1.5), Line("gr\u00f6\u00dfe", -70_000, 0.0, "n" * 40), Line("", 2**40, 1e300, "")],
+    is_paid=True,
+    data=bytes(range(60)),
+    notes=[[], [1, "two", -33]],
+    first=Line("milk", 1, 0.5),
 )
 
 

@@ -10,26 +10,28 @@ from typing import Any
 import pytest
 
 import rpcfw
-import rpcfw.connection.server as serving
-from rpcfw.connection.outbox import Outbox
+import rpcfw.connection.server_requests as serving
+from rpcfw.connection.frame_writer import FrameWriter
 from rpcfw.connection.server import ServerConnection
 from rpcfw.connection.server_replies import ReplySender
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.handshake import Hello
-from rpcfw.wire.reader import Budget
 from tests.fuzz import frames
 from tests.fuzz.frames import MEMORY_LIMIT_MB, Fuzzer, fuzz, recorded
 from tests.fuzz.mutation import Mutator
+from tests.seed import SEED
+
+pytestmark = pytest.mark.usefixtures("small_heap")
 
 FRAMES = 20_000
-SEED = 20260203
-"""Of the planted faults; the run without one takes a new seed each time, and prints it."""
+FAULTS_SEED = 20260203
+"""With this seed a short run reaches each planted fault."""
 
 
 @pytest.mark.slow
 def test_mutated_frames_let_no_exception_escape_and_leave_nothing_behind() -> None:
-    seed = random.SystemRandom().randrange(1 << 32)
-    print(f"seed {seed}: python tests/fuzz/frames.py --frames {FRAMES} --seed {seed}")
-    fuzzer = fuzz(FRAMES, seed)
+    print(f"seed {SEED}: python tests/fuzz/frames.py --frames {FRAMES} --seed {SEED}")
+    fuzzer = fuzz(FRAMES, SEED)
     assert not fuzzer.findings.kinds
     assert fuzzer.growth_mb < MEMORY_LIMIT_MB
     assert fuzzer.findings.frames >= FRAMES
@@ -39,7 +41,7 @@ def test_mutated_frames_let_no_exception_escape_and_leave_nothing_behind() -> No
 
 def test_a_seed_replays_its_mutations() -> None:
     asked, _ = recorded()
-    runs = [[Mutator(asked, random.Random(SEED)).conversation() for _ in range(20)] for _ in range(2)]
+    runs = [[Mutator(asked, random.Random(FAULTS_SEED)).conversation() for _ in range(20)] for _ in range(2)]
     assert runs[0] == runs[1]
 
 
@@ -68,7 +70,7 @@ def _memory_is_kept(patch: pytest.MonkeyPatch) -> None:
 
 
 def _callbacks_fail(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Outbox, "_end_turn", _raise)
+    patch.setattr(FrameWriter, "_end_turn", _raise)
 
 
 def _connections_are_kept(patch: pytest.MonkeyPatch) -> None:
@@ -97,7 +99,7 @@ def _frames_hang(patch: pytest.MonkeyPatch) -> None:
     [
         (_parser_fails, "escaped from the parser: ZeroDivisionError"),
         (_handshake_checks_nothing, "escaped from the parser: ZeroDivisionError"),
-        (_reply_fails, "told to the loop: Task exception was never retrieved: ZeroDivisionError"),
+        (_reply_fails, "Task exception was never retrieved: ZeroDivisionError"),
         (_handlers_are_not_cancelled, "handlers left running"),
         (_memory_is_kept, "memory of the budget not given back"),
         (_callbacks_fail, "told to the loop: Exception in callback"),
@@ -109,14 +111,14 @@ def test_a_planted_fault_is_found(
 ) -> None:
     recorded()  # before the fault
     plant(monkeypatch)
-    fuzzer = fuzz(1500, SEED)
-    assert any(kind.startswith(found) for kind in fuzzer.findings.kinds), fuzzer.findings.kinds
+    fuzzer = fuzz(1500, FAULTS_SEED)
+    assert any(found in kind for kind in fuzzer.findings.kinds), fuzzer.findings.kinds
 
 
 @pytest.mark.slow
 def test_planted_growth_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     _connections_are_kept(monkeypatch)
-    assert fuzz(10_000, SEED).growth_mb > MEMORY_LIMIT_MB
+    assert fuzz(10_000, FAULTS_SEED).growth_mb > MEMORY_LIMIT_MB
 
 
 def test_the_program_ends_with_its_figures_and_fails_when_something_was_found(

@@ -134,15 +134,15 @@ async def test_a_watch_whose_reader_goes_away_is_over_at_the_server_too(place: P
             pass
 
     watcher = asyncio.create_task(watch_on())
-    await until(lambda: server.health._waiting)
+    await until(lambda: server.health._changed)
     watcher.cancel()
     await asyncio.wait([watcher])
     await until(lambda: server.running == 0)
     assert server.health._watches == 0
-    assert not server.health._waiting
+    assert not server.health._changed
 
 
-async def test_heartbeats_tell_the_services_that_do_badly(place: Place) -> None:
+async def test_heartbeats_name_the_unhealthy_services(place: Place) -> None:
     server = await place.serve(Orders(), Stock())
     client = place.connect(server)
     (channel,) = client.nodes

@@ -92,19 +92,19 @@ SAFE = {
     "a default for a parameter": (
         "ratio: float",
         "ratio: float = 1",
-        "shop.Orders.more.ratio: parameter 'ratio' got a default: calls that name only what they need fail "
-        "with old servers, generated and typed clients always send it",
+        "shop.Orders.more.ratio: parameter 'ratio' got a default: calls that leave it out fail with old "
+        "servers, generated and typed clients always send it",
     ),
     "another default of a parameter": (
         'coupon: str = ""',
         'coupon: str = "none"',
-        "shop.Orders.place.coupon: the default was '' and is now 'none': each side goes by its own",
+        "shop.Orders.place.coupon: the default was '' and is now 'none': each side uses its own",
     ),
     "parameters in another order": (
         'coupon: str = "", color: Color = Color.RED',
         'color: Color = Color.RED, coupon: str = ""',
-        "shop.Orders.place: the order of the parameters changed: "
-        "the wire goes by name, but Python calls by position do not",
+        "shop.Orders.place: the order of the parameters changed: arguments are sent by name, but Python calls "
+        "by position are affected",
     ),
     "a new field with a default": (
         "    price: int = 0",
@@ -126,8 +126,8 @@ SAFE = {
     "another default of a field": (
         "count: int = 1",
         "count: int = 2",
-        "Line.count (used by shop.Orders.place, shop.Orders.watch): the default was 1 and is now 2: "
-        "each side goes by its own where nobody has set the field",
+        "Line.count (used by shop.Orders.place, shop.Orders.watch): the default was 1 and is now 2: each side "
+        "uses its own where nobody has set the field",
     ),
     "a new last field of a Struct like an array": (
         "class Flat(msgspec.Struct, array_like=True):\n    x: int\n    y: int = 0",
@@ -159,24 +159,24 @@ SAFE = {
     "another timeout": (
         "timeout_s=1",
         "timeout_s=2",
-        "shop.Orders.place: timeout_s was 1 and is now 2: each client goes by its own",
+        "shop.Orders.place: timeout_s was 1 and is now 2: each client uses its own",
     ),
     "no longer idempotent": (
         "    @idempotent\n",
         "",
         "shop.Orders.find: the method is no longer idempotent: "
-        "old clients still call again after a failure; mind them",
+        "old clients still call again after a failure; make sure that this does no harm",
     ),
     "idempotent now": (
         "timeout_s=1",
         "timeout_s=1, idempotent=True",
         "shop.Orders.place: the method is idempotent now: "
-        "new clients may call again after a failure, old servers must bear it",
+        "new clients may call again after a failure, old servers must tolerate that",
     ),
     "another version": (
         'version="1.0"',
         'version="1.1"',
-        "shop.Orders: the version was 1.0 and is now 1.1; it is told, not compared",
+        "shop.Orders: the version was 1.0 and is now 1.1; versions are shown, not compared",
     ),
 }
 
@@ -215,7 +215,7 @@ BREAKING = {
         "    a: int\n\nclass Row",
         "    a: int\n    b: int = 0\n\nclass Row",
         "Closed.b (used by shop.Orders.upload): the field was added: the old version refuses fields that it does "
-        "not know; first let a version without that refusal replace it",
+        "not know; first replace it by a version that accepts them",
     ),
     "a field gone where unknown ones are refused": (
         "class Closed(msgspec.Struct, forbid_unknown_fields=True):\n    a: int",
@@ -226,26 +226,26 @@ BREAKING = {
     "a new field of a NamedTuple": (
         "class Row(NamedTuple):\n    x: int",
         "class Row(NamedTuple):\n    x: int\n    w: int = 0",
-        "Row (used by shop.Orders.upload): the fields were x, y and are now x, w, y: they are sent by their places, so "
-        "that one is read as another; keep the order, and add fields at the end",
+        "Row (used by shop.Orders.upload): the fields were x, y and are now x, w, y: they are sent by "
+        "position, so that one is read as another; keep the order, and add fields at the end",
     ),
     "a new last field of a NamedTuple": (
         "class Row(NamedTuple):\n    x: int\n    y: int = 0",
         "class Row(NamedTuple):\n    x: int\n    y: int = 0\n    z: int = 0",
         "Row.z (used by shop.Orders.upload): the field was added: the old version refuses fields that it does "
-        "not know; first let a version without that refusal replace it",
+        "not know; first replace it by a version that accepts them",
     ),
     "fields of a NamedTuple in another order": (
         "class Row(NamedTuple):\n    x: int\n    y: int = 0",
         "class Row(NamedTuple):\n    y: int\n    x: int = 0",
-        "Row (used by shop.Orders.upload): the fields were x, y and are now y, x: they are sent by their places, so "
-        "that one is read as another; keep the order, and add fields at the end",
+        "Row (used by shop.Orders.upload): the fields were x, y and are now y, x: they are sent by position, "
+        "so that one is read as another; keep the order, and add fields at the end",
     ),
     "fields of a Struct like an array in another order": (
         "class Flat(msgspec.Struct, array_like=True):\n    x: int\n    y: int = 0",
         "class Flat(msgspec.Struct, array_like=True):\n    y: int\n    x: int = 0",
-        "Flat (used by shop.Orders.upload): the fields were x, y and are now y, x: they are sent by their places, so "
-        "that one is read as another; keep the order, and add fields at the end",
+        "Flat (used by shop.Orders.upload): the fields were x, y and are now y, x: they are sent by position, "
+        "so that one is read as another; keep the order, and add fields at the end",
     ),
     "a tighter constraint": (
         "flag: Annotated[int, msgspec.Meta(le=10)]",
@@ -414,13 +414,13 @@ WARNINGS = {
     "a one-way call": (
         "    async def more",
         "    @method(oneway=True)\n    async def more",
-        "shop.Orders.more: the call was answered and is now one-way: "
-        "each client goes by its own, but over UDP a server drops calls that it does not know as one-way",
+        "shop.Orders.more: the call was answered and is now one-way: each client uses its own setting, but "
+        "over UDP a server drops calls that it does not know as one-way",
     ),
     "a renamed field of an array": (
         "class Row(NamedTuple):\n    x",
         "class Row(NamedTuple):\n    left",
-        "Row.left (used by shop.Orders.upload): the field was named 'x', and is sent by its place: each version reads "
+        "Row.left (used by shop.Orders.upload): the field was named 'x', and is sent by position: each version reads "
         "the other's value under its own name, which is right only if both mean the same",
     ),
     "a looser constraint": (

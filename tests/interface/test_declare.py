@@ -1,6 +1,7 @@
 """What decorating a class makes of it: names, kinds of call, parameters, options, and the class itself unharmed."""
 
 import abc
+import asyncio
 import dataclasses
 import functools
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
@@ -8,7 +9,7 @@ from typing import Any, Generic, Protocol, TypeVar, assert_type
 
 import pytest
 
-from rpcfw.errors import ServiceError
+from rpcfw.errors import InterfaceError, ServiceError
 from rpcfw.interface import (
     REQUIRED,
     CallKind,
@@ -199,6 +200,19 @@ def test_a_class_can_be_decorated_after_the_fact() -> None:
     assert_type(decorated, type[Clock])
     assert decorated is Clock
     assert spec_of(Clock).name == "time.Clock"
+
+
+def test_the_method_decorator_does_without_parentheses() -> None:
+    @service
+    class Bare:
+        @method
+        async def get(self) -> int:
+            return 7
+
+    assert [*spec_of(Bare).methods] == ["get"]
+    assert asyncio.run(Bare().get()) == 7
+    with pytest.raises(InterfaceError, match="options go by name; write name='fetch'"):
+        method("fetch")  # type: ignore[call-overload]
 
 
 def test_options_stack_in_any_order() -> None:

@@ -17,7 +17,7 @@ from rpcfw import Code, InterfaceError, Origin, RpcError, ServiceError
 from rpcfw.generic import service_from_schema
 from rpcfw.interface import service_schema
 from rpcfw.registry.listing import ListingError
-from rpcfw.testing import Unsimulated
+from rpcfw.testing import RealIOError
 from tests.server.computing import OutOfStock
 
 
@@ -64,7 +64,7 @@ ERRORS: dict[str, Callable[[], Exception]] = {
     "a subclass of RpcError": lambda: Refused("ada"),
     "InterfaceError": lambda: InterfaceError("Shop.get: wrong"),
     "ListingError": lambda: ListingError("shop.Orders", "no endpoint", "x"),
-    "Unsimulated": lambda: Unsimulated("open()", "use a disk"),
+    "RealIOError": lambda: RealIOError("open()", "use a disk"),
     "generic": lambda: generic_errors()[0](sku="pen", left=[2]),
     "generic, without fields": lambda: generic_errors()[1]("pen", 3),
 }

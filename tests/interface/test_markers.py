@@ -9,6 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw import generic
+from rpcfw.auth import Login, Principal, public, requires
 
 
 class Audited(rpcfw.Marker):
@@ -210,3 +211,80 @@ def test_a_marker_that_schemas_show_has_plain_values():
 
     with pytest.raises(rpcfw.InterfaceError, match=r"not JSON serializable; change the field, or declare"):
         Shown(object())(lambda self: None)
+
+
+def without_wraps(function):
+    async def run(*args):
+        run.calls += 1
+        return await function(*args)
+
+    run.calls = 0
+    return run
+
+
+class AsObject:
+    def __init__(self, function):
+        self.function = function
+
+    def __get__(self, instance, owner):
+        return functools.partial(self, instance)
+
+    def __call__(self, *args):
+        return self.function(*args)
+
+
+@pytest.mark.parametrize("outer", [timed, without_wraps, AsObject])
+@pytest.mark.parametrize("inner", [timed, without_wraps, AsObject])
+@pytest.mark.parametrize("missing", ["a", "b", "c"])
+async def test_no_decorator_hides_a_rule(rpcfw_memory, outer, inner, missing):
+    class Shop(Orders):
+        async def place(self, sku: str) -> int:
+            return 0
+
+        @requires("a")
+        @outer
+        @requires("b")
+        @inner
+        @requires("c")
+        async def count(self) -> int:
+            return len(rpcfw.current_call().method.markers)
+
+    roles = {"a", "b", "c"}
+    login = Login(lambda call: Principal("ada", frozenset(roles)))
+    async with rpcfw_memory(Shop(), middleware=[login]) as client:
+        assert await client.stub(Orders).count() == 3
+    roles.remove(missing)
+    async with rpcfw_memory(Shop(), middleware=[login]) as client:
+        with pytest.raises(rpcfw.RpcError, match="PERMISSION_DENIED"):
+            await client.stub(Orders).count()
+
+
+def test_a_method_gets_no_marker_from_another_function_that_its_decorator_uses():
+    @public
+    async def count(self) -> int:
+        return 0
+
+    def or_zero(function):
+        async def run(self) -> int:
+            return await function(self) or await count(self)
+
+        return run
+
+    @rpcfw.service
+    class Shop:
+        @or_zero
+        @audited
+        async def count(self) -> int:
+            return 1
+
+    assert markers(Shop, "count") == (audited,)
+
+
+def test_a_decorator_that_hides_the_parameters_of_an_interface_is_named():
+    with pytest.raises(rpcfw.InterfaceError, match=r"without_wraps.*functools\.wraps"):
+
+        @rpcfw.service
+        class Shop:
+            @without_wraps
+            async def count(self) -> int:
+                return 1

@@ -1,4 +1,4 @@
-"""Each mistake a declaration can have is told while it is decorated, by class, method and parameter, with its mend."""
+"""Each mistake a declaration can have is told while it is decorated, by class, method and parameter, with its fix."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ MISTAKES = {
         class Shop:
             async def get(self, basket: Basket) -> None: ...
         """,
-        "Shop.get, parameter 'basket': Basket.lines[].when: threading.Thread cannot be serialized; it belongs "
-        "to its process; send the data that it stands for",
+        "Shop.get, parameter 'basket': Basket.lines[].when: threading.Thread cannot be serialized; it only "
+        "works in its own process; send its data instead",
     ),
     "a result that cannot be serialized": (
         """
@@ -285,7 +285,7 @@ MISTAKES = {
             @method(raises=[Gone])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists Gone, whose own __init__ nobody could call on the other side; make it "
+        "Shop.fetch: raises lists Gone, whose own __init__ cannot be called on the other side; make it "
         "a subclass of rpcfw.ServiceError with annotated fields",
     ),
     "raises an error with a field that cannot be serialized": (
@@ -308,7 +308,7 @@ MISTAKES = {
             @method(raises=[A, B])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists two classes named Gone; rename one, errors travel by name",
+        "Shop.fetch: raises lists two classes named Gone; rename one, as errors are sent by name",
     ),
     "two streams in": (
         """
@@ -355,8 +355,8 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: Iterable[int]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': Iterable[int] cannot be serialized; use list[...] for what is finished, "
-        "AsyncIterator[...] as the whole parameter or result for a stream",
+        "Shop.watch, parameter 'items': Iterable[int] cannot be serialized; use list[...] for a complete "
+        "list, AsyncIterator[...] as the whole parameter or result for a stream",
     ),
     "a stream inside a list": (
         """
@@ -382,7 +382,7 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: AsyncIterator) -> int: ...
         """,
-        "Shop.watch, parameter 'items': the stream does not say of what; write AsyncIterator[...] with "
+        "Shop.watch, parameter 'items': the stream has no item type; write AsyncIterator[...] with "
         "the type of an item",
     ),
     "a stream with a default": (
@@ -590,8 +590,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, id: Callable[[int], str]) -> None: ...
         """,
-        "Shop.fetch, parameter 'id': Callable[[int], str] cannot be serialized; functions stay in their "
-        "process; send data, or declare a method for it",
+        "Shop.fetch, parameter 'id': Callable[[int], str] cannot be serialized; functions cannot be sent; "
+        "send data, or declare a method for it",
     ),
     "a generic class of nothing said": (
         """
@@ -603,8 +603,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Page: ...
         """,
-        "Shop.fetch: in the result: Page.items[]: T cannot be serialized; it stands for nothing yet; bind it "
-        "where its class is used, as in Page[Order]",
+        "Shop.fetch: in the result: Page.items[]: T cannot be serialized; it has no value yet; bind it where "
+        "its class is used, as in Page[Order]",
     ),
     "a service as a parameter": (
         """
@@ -736,7 +736,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Json) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Json stands for itself; write what it holds, as in `list[Json]`",
+        "Shop.fetch, parameter 'e': Json is defined as itself; write what it contains, as in `list[Json]`",
     ),
     "an alias without an end": (
         """
@@ -747,8 +747,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Rows[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Rows holds itself with other arguments each time, and so has no end; use the "
-        "same arguments inside",
+        "Shop.fetch, parameter 'e': Rows contains itself with other arguments each time, and so never ends; "
+        "use the same arguments inside",
     ),
     "a class without an end": (
         """
@@ -761,8 +761,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Page[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Page holds itself with other arguments each time, and so has no end; use the "
-        "same arguments inside",
+        "Shop.fetch, parameter 'e': Page contains itself with other arguments each time, and so never ends; "
+        "use the same arguments inside",
     ),
     "a union of Structs of two layouts": (
         """
@@ -789,8 +789,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: type[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': type[int] cannot be serialized; it belongs to its process; send the data "
-        "that it stands for",
+        "Shop.fetch, parameter 'e': type[int] cannot be serialized; it only works in its own process; send "
+        "its data instead",
     ),
     "a union of Structs with one tag": (
         """
@@ -881,7 +881,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("source", "message"), MISTAKES.values(), ids=MISTAKES.keys())
-def test_a_mistake_is_told_with_its_place_and_its_mend(declare: Declare, source: str, message: str) -> None:
+def test_a_mistake_is_told_with_its_place_and_its_fix(declare: Declare, source: str, message: str) -> None:
     with pytest.raises(InterfaceError) as caught:
         declare(source)
     assert str(caught.value) == message
@@ -912,7 +912,7 @@ def test_a_field_is_named_by_its_path_from_the_message_down(declare: Declare) ->
         declare(source)
 
 
-def test_what_is_not_decorated_is_named_with_the_mend() -> None:
+def test_what_is_not_decorated_is_named_with_the_fix() -> None:
     for thing in (threading.Thread, object.__new__(threading.Thread)):
         with pytest.raises(
             InterfaceError, match=r"^threading\.Thread is not a service; put @rpcfw\.service above"
@@ -952,7 +952,9 @@ def test_a_class_that_was_refused_is_not_a_service() -> None:
 
 @pytest.mark.parametrize("name", ["service", "with_options"])
 def test_a_method_may_not_have_the_name_of_what_every_stub_has(declare: Declare, name: str) -> None:
-    with pytest.raises(InterfaceError, match=rf"every stub has '{name}' for itself; rename the method"):
+    with pytest.raises(
+        InterfaceError, match=rf"every stub has an attribute '{name}' itself; rename the method"
+    ):
         declare(f"""
         @service
         class Shop:

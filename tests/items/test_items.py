@@ -1,13 +1,14 @@
-"""Items in batches: taken apart by whoever wants single ones, handed on whole by whoever does not."""
+"""Items in batches, read one by one or passed on as batches."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
 import pytest
 
-from rpcfw.items import Batch, Items, batches_of, through
+from rpcfw.items import Batch, Items, WatchedItems, batches_of, through
 
 
 class Source:
@@ -96,3 +97,70 @@ async def test_a_layer_sees_batches_where_there_are_some_and_else_single_items()
     assert [item async for item in through(singles(), layer)] == [1, 2]
     assert [item async for item in through(Items(Source([3, 4]).run()), layer)] == [3, 4]
     assert seen == [1, 2, [3, 4]]
+
+
+async def test_watched_items_tell_once_how_they_end() -> None:
+    ends: list[Any] = []
+
+    def watched(*batches: Batch, error: Exception | None = None) -> WatchedItems:
+        return WatchedItems(Source(*batches, error=error).run(), ends.append)
+
+    items = watched([1], [2])
+    assert [item async for item in items] == [[1], [2]]
+    await items.aclose()
+    assert ends == [None]
+    items = watched([1], error=(broken := ValueError("broken")))
+    with pytest.raises(ValueError, match="broken"):
+        assert [item async for item in items]
+    assert [item async for item in items] == []
+    assert ends == [None, broken]
+    await watched([1]).aclose()  # before the first item
+    forgotten = watched([1])
+    del forgotten
+    await asyncio.sleep(0)
+    assert [type(end) for end in ends[2:]] == [GeneratorExit, GeneratorExit]
+    with pytest.raises(TypeError):
+        WatchedItems(7, ends.append)
+    assert isinstance(ends[-1], TypeError)
+
+
+async def test_watched_items_tell_once_that_they_have_begun() -> None:
+    told: list[str] = []
+    items = WatchedItems(
+        Source([1], [2]).run(), lambda error: told.append("over"), lambda: told.append("begun")
+    )
+    assert [item async for item in items] == [[1], [2]]
+    assert told == ["begun", "over"]
+
+
+async def test_watched_items_may_end_otherwise_than_the_stream_did() -> None:
+    def end_quietly(error: BaseException | None) -> None:
+        raise StopAsyncIteration from None
+
+    items = WatchedItems(Source([1], error=ValueError("broken")).run(), end_quietly)
+    assert [item async for item in items] == [[1]]
+
+
+async def test_a_wait_for_watched_items_may_be_cancelled_where_the_items_allow_it() -> None:
+    ends: list[Any] = []
+    queue: asyncio.Queue[int] = asyncio.Queue()
+
+    class Waiting:
+        def __init__(self, *, cancel_safe: bool) -> None:
+            self.cancel_safe = cancel_safe
+
+        def __aiter__(self) -> Any:
+            return self
+
+        async def __anext__(self) -> int:
+            return await queue.get()
+
+    for is_safe in (True, False):
+        items = WatchedItems(Waiting(cancel_safe=is_safe), ends.append)
+        waiting = asyncio.ensure_future(anext(items))
+        await asyncio.sleep(0)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        assert any(isinstance(end, asyncio.CancelledError) for end in ends) is not is_safe
+        queue.put_nowait(1)
+        assert [await anext(items, "over")] == ([1] if is_safe else ["over"])

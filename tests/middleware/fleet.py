@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import rpcfw
 from rpcfw import Call, Code, Handler, Origin, RpcError
-from rpcfw.call import Outcomes, Route
+from rpcfw.call_route import CallRoute, Outcomes
 from tests.calls.virtual import now
 
 Act = Callable[[Call], Awaitable[Any]]
@@ -154,6 +154,6 @@ async def outcome(handler: Handler, call: Call) -> Any:
         return error
 
 
-def told(route: Route) -> list[str]:
+def told(route: CallRoute) -> list[str]:
     """What was noted, without the times."""
     return [f"{note.who}: {note.what}" for note in route.notes]

@@ -9,7 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, Origin, RpcError
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.middleware import Broadcast
 from tests.calls.place import Place
 from tests.calls.virtual import virtual_time
@@ -92,7 +92,7 @@ async def test_a_stream_passes_untouched() -> None:
 
 @virtual_time
 async def test_a_route_of_the_caller_is_told_and_stays_as_it_is() -> None:
-    route = Route()
+    route = CallRoute()
     await Broadcast()(Fleet(a=answers("A"), b=answers("B")))(call_of("place", 1, route=route))
     assert told(route) == ["broadcast: 2 nodes, 0 of them failed"]
     assert not route.every

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rpcfw import Call, Code, RpcError
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.middleware import Failback
 from tests.calls.virtual import now, virtual_time
 from tests.middleware.fleet import Fleet, answers, call_of, each, fails, hangs, outcome, refuses, told
@@ -63,7 +63,7 @@ async def test_each_delivery_has_the_time_that_the_call_had_at_first() -> None:
 
 @virtual_time
 async def test_a_delivery_carries_no_route_and_no_reply_metadata_but_says_so_on_the_callers() -> None:
-    fleet, route = Fleet(a=each(refuses(), arrives)), Route()
+    fleet, route = Fleet(a=each(refuses(), arrives)), CallRoute()
     async with failback() as middleware:
         await middleware(fleet)(call_of("tell", "hi", route=route, reply_metadata={}))
         await asyncio.sleep(10)

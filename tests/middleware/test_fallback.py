@@ -11,7 +11,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, Code, RpcError
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.middleware import Failsafe, Fallback
 from rpcfw.testing.memory import in_memory
 from tests.calls.virtual import virtual_time
@@ -130,7 +130,7 @@ async def test_through_a_client_a_mock_is_what_the_stub_returns() -> None:
 
 @virtual_time
 async def test_a_route_of_the_caller_is_told() -> None:
-    route = Route()
+    route = CallRoute()
     await Fallback({"tests.Fleet.get": local_get})(Fleet(a=fails()))(call_of("get", 1, route=route))
     assert told(route) == ["fallback: answered by local_get, since UNAVAILABLE: unavailable"]
 
@@ -198,5 +198,5 @@ async def test_failsafe_tells_an_outage_once_a_second_with_the_number_of_failure
             await handler(call_of("get", 1))
             await asyncio.sleep(0.1)
     assert len(caplog.messages) == 3
-    assert caplog.messages[0] == "tests.Fleet/get failed, and is done without: UNAVAILABLE: unavailable"
-    assert caplog.messages[1].endswith(" (and 9 more since the last such line)")
+    assert caplog.messages[0].endswith("failed, and the caller goes on without it: UNAVAILABLE: unavailable")
+    assert caplog.messages[1].endswith(" (and 9 more since the last such warning)")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rpcfw import Code, RpcError
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.middleware import Forking
 from tests.calls.virtual import now, virtual_time
 from tests.middleware.fleet import Fleet, Gone, answers, call_of, fails, hangs, outcome
@@ -46,9 +46,9 @@ async def test_when_all_fail_an_answer_is_raised_before_a_failure() -> None:
 
 @pytest.mark.parametrize(
     ("name", "route"),
-    [("place", None), ("watch", None), ("get", Route(pinned="a")), ("get", Route(every=True))],
+    [("place", None), ("watch", None), ("get", CallRoute(pinned="a")), ("get", CallRoute(every=True))],
 )
-def test_what_must_go_to_one_node_once_passes_untouched(name: str, route: Route | None) -> None:
+def test_what_must_go_to_one_node_once_passes_untouched(name: str, route: CallRoute | None) -> None:
     @virtual_time
     async def scenario() -> None:
         fleet, call = Fleet(a=answers("A")), call_of(name, route=route)
@@ -60,7 +60,7 @@ def test_what_must_go_to_one_node_once_passes_untouched(name: str, route: Route 
 
 @virtual_time
 async def test_told_so_it_makes_copies_of_any_unary_call() -> None:
-    fleet = Fleet(a=answers("A"), b=answers("B"))
+    fleet = Fleet(a=answers("A", 0.01), b=answers("B"))
     await Forking(only_idempotent=False)(fleet)(call_of("place", 1))
     assert fleet.asked == ["a", "b"]
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from rpcfw import Code, Origin, RpcError
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Hedge, Retry
 from tests.calls.virtual import VirtualLoop, now, virtual_time
@@ -105,13 +105,13 @@ def test_a_hedge_may_be_used_on_one_loop_after_the_other() -> None:
         ("place", (1,), None),
         ("shout", ("hi",), None),
         ("watch", (), None),
-        ("get", (1,), Route(pinned="a")),
-        ("get", (1,), Route(every=True)),
+        ("get", (1,), CallRoute(pinned="a")),
+        ("get", (1,), CallRoute(every=True)),
     ],
     ids=["not idempotent", "one-way", "stream", "pinned", "broadcast"],
 )
 def test_what_must_go_to_one_node_once_passes_untouched(
-    name: str, arguments: tuple[Any, ...], route: Route | None
+    name: str, arguments: tuple[Any, ...], route: CallRoute | None
 ) -> None:
     @virtual_time
     async def scenario() -> None:
@@ -211,7 +211,7 @@ async def test_no_hedge_that_the_deadline_leaves_no_time_for() -> None:
 @virtual_time
 async def test_hedges_are_paid_from_a_budget_that_calls_fill() -> None:
     budget = RetryBudget(0.1, reserve=1)
-    fleet, route = Fleet(a=answers("A", 0.1), b=hangs), Route()
+    fleet, route = Fleet(a=answers("A", 0.1), b=hangs), CallRoute()
     handler = Hedge(0.05, budget=budget)(fleet)
     await handler(call_of("get", 1))
     await handler(call_of("get", 1, route=route))
@@ -235,7 +235,7 @@ async def test_a_hedge_that_no_server_got_to_see_costs_nothing() -> None:
 
 @virtual_time
 async def test_a_route_of_the_caller_is_told() -> None:
-    route = Route()
+    route = CallRoute()
     await Hedge(0.05)(Fleet(a=hangs, b=answers("B")))(call_of("get", 1, route=route))
     assert told(route) == ["hedge: no answer for 0.050 s: another attempt"]
     assert route.tried == ["a", "b"]
@@ -374,6 +374,16 @@ async def test_nothing_is_hedged_before_enough_is_known_and_then_the_slowest_twe
 
 
 @virtual_time
+async def test_calls_that_a_coarse_clock_measures_as_nothing_are_hedged_after_a_millisecond() -> None:
+    hedge = Hedge()
+    for _ in range(20):
+        assert await hedge(Fleet(a=answers("A")))(call_of("get", 1)) == "A"
+    began = now()
+    assert await hedge(Fleet(a=hangs, b=answers("B")))(call_of("get", 1)) == "B"
+    assert now() - began == pytest.approx(0.001)
+
+
+@virtual_time
 async def test_the_delay_follows_when_a_method_becomes_slower_or_faster() -> None:
     hedge, pace_s = Hedge(percentile=0.5), 0.01
 
@@ -407,7 +417,7 @@ def test_a_wrong_figure_is_named(wrong: dict[str, Any]) -> None:
 @virtual_time
 async def test_a_route_says_why_a_call_is_not_hedged() -> None:
     for name, why in (("place", "it is not declared idempotent"), ("watch", "only unary calls are")):
-        route = Route()
+        route = CallRoute()
         await Hedge(0.05)(Fleet(a=answers("A", 0.1)))(call_of(name, 1, route=route))
         assert told(route) == [f"hedge: not hedged: {why}"]
 

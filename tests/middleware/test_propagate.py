@@ -103,7 +103,7 @@ async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
         ((), "name the metadata"),
         (("User",), "in lower case: 'user'"),
         ((":key",), "':key' is rpcfw's own"),
-        ((":priority",), "use CarryPriority"),
+        ((":priority",), "use PropagatePriority"),
         (("tenant", "on-behalf-of"), r"pose as any user further on; use rpcfw.auth.OnBehalf\(\)"),
     ],
 )

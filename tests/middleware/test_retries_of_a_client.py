@@ -11,7 +11,7 @@ import pytest
 import rpcfw
 import rpcfw.blocking
 from rpcfw import Call, Code, RpcError
-from rpcfw.middleware import DedupeKeys, Failback, Retry, only_for
+from rpcfw.middleware import Failback, IdempotencyKeys, Retry, only_for
 from rpcfw.transport import MemoryTransport
 from tests.calls.place import QUIET
 from tests.calls.virtual import virtual_time
@@ -70,14 +70,14 @@ def patient(handler: rpcfw.Handler) -> rpcfw.Handler:
         ({"middleware": None}, 3),
         ({"middleware": []}, 1),
         ({"middleware": [Seen()]}, 3),
-        ({"middleware": [DedupeKeys()]}, 3),
+        ({"middleware": [IdempotencyKeys()]}, 3),
         ({"middleware": [Seen(), Retry(2)]}, 2),
         ({"middleware": [patient]}, 5),
         ({"retry": None}, 1),
         ({"retry": None, "middleware": [Seen()]}, 1),
         ({"retry": None, "middleware": [Retry(2)]}, 2),
         ({"retry": Retry(4)}, 4),
-        ({"retry": Retry(4), "middleware": [DedupeKeys(), Seen()]}, 4),
+        ({"retry": Retry(4), "middleware": [IdempotencyKeys(), Seen()]}, 4),
         ({"retry": Retry(4), "middleware": []}, 4),
         ({"retry": Retry(per_method={"tests.Hello": 2, "tests.Hello.bye": 5})}, 2),
         ({"retry": None, "middleware": [only_for(Hello, Retry(2))]}, 2),

@@ -215,7 +215,7 @@ async def test_a_client_of_one_endpoint_waits_for_the_next_attempt_to_connect() 
     server = rpcfw.serve(Steady(), listen="mem://late", transports=transports, limits=QUIET)
     async with rpcfw.connect("mem://late", transports=transports) as client:
         calling = asyncio.ensure_future(client.stub(Steady).ping())
-        while not cast(Any, client.channels[0])._failures:
+        while not cast(Any, client.channels[0])._connector._failures:
             await asyncio.sleep(0)
         async with server:
             assert await calling == 1
@@ -258,7 +258,7 @@ async def test_a_call_that_was_taken_from_a_stalled_node_may_have_run_there() ->
         call.route.moved = True
         raise RpcError(Code.UNAVAILABLE, "refused by the next node", executed=False)
 
-    call = Call(METHODS["one"], (), route=rpcfw.Route())
+    call = Call(METHODS["one"], (), route=rpcfw.CallRoute())
     with pytest.raises(RpcError) as caught:
         await Retry(attempts=2)(moved_and_refused)(call)
     assert caught.value.executed is None

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rpcfw import Call, Code, Origin, RpcError
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Retry
 from tests.calls.virtual import now, virtual_time
@@ -44,7 +44,7 @@ async def test_the_next_attempt_goes_to_a_node_that_was_not_tried() -> None:
 
 @virtual_time
 async def test_a_route_of_the_caller_is_used_and_told_what_was_decided() -> None:
-    fleet, route = Fleet(a=lost, b=refuses(), c=answers("C")), Route()
+    fleet, route = Fleet(a=lost, b=refuses(), c=answers("C")), CallRoute()
     assert await retry()(fleet)(call_of("get", 1, route=route)) == "C"
     assert (route.tried, fleet.asked) == (["a", "b", "c"], ["a", "b", "c"])
     first, second = told(route)
@@ -77,7 +77,7 @@ def test_a_route_learns_why_a_call_is_not_repeated(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        fleet, route = Fleet(a=act), Route()
+        fleet, route = Fleet(a=act), CallRoute()
         assert isinstance(await outcome(retry(**options)(fleet), call_of(name, 1, route=route)), RpcError)
         assert len(fleet.calls) == 1
         assert told(route)[0].startswith(f"retry: not repeated: {why}")
@@ -87,7 +87,7 @@ def test_a_route_learns_why_a_call_is_not_repeated(
 
 @virtual_time
 async def test_the_last_attempt_is_told_as_such() -> None:
-    route = Route()
+    route = CallRoute()
     await outcome(retry(2)(Fleet(a=lost)), call_of("get", 1, route=route))
     assert told(route)[-1] == "retry: not repeated: this was the last of 2 attempts"
 

@@ -9,7 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, Handler
-from rpcfw.middleware import Dedupe, DedupeKeys, Retry, only_for
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry, only_for
 from rpcfw.testing.memory import in_memory
 
 
@@ -100,10 +100,10 @@ def test_a_mistake_is_told_when_it_is_built(make: Any, error: type[Exception], w
 
 
 def test_keys_for_one_interface_must_stand_before_the_retries_too() -> None:
-    with pytest.raises(ValueError, match="DedupeKeys must stand before Retry"):
-        rpcfw.connect("mem://x", middleware=[Retry(), only_for(Orders, DedupeKeys())])
+    with pytest.raises(ValueError, match="IdempotencyKeys must stand before Retry"):
+        rpcfw.connect("mem://x", middleware=[Retry(), only_for(Orders, IdempotencyKeys())])
 
 
 def test_a_server_remembers_calls_of_all_methods_or_none() -> None:
-    with pytest.raises(ValueError, match=r"whole server whether it does; write Dedupe\(\) itself"):
-        rpcfw.serve(Shop(), middleware=[only_for(Orders, Dedupe())])
+    with pytest.raises(ValueError, match=r"whole server whether it does; write IdempotencyCache\(\) itself"):
+        rpcfw.serve(Shop(), middleware=[only_for(Orders, IdempotencyCache())])

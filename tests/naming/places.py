@@ -15,7 +15,7 @@ from rpcfw.testing import Host, SimStorage, Simulation
 from rpcfw.testing.host import Main
 from tests.registry.servers import RealServer
 
-QUIET = Limits(block_threshold_s=None, spin_turns=0, max_running=60_000, max_connections=20_000)
+QUIET = Limits(block_threshold_s=None, busy_poll_turns=0, max_running=60_000, max_connections=20_000)
 
 
 class RegistryProcess(RealServer):

@@ -28,7 +28,15 @@ async def place(process: RegistryProcess) -> AsyncIterator[ServerPlace]:
         yield place
 
 
-@pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
+TELLING = {"a_dead_servers_registration_goes", "registrations_are_made_again_after_an_outage"}
+CHECKS = [
+    pytest.param(check, id=check.__name__, marks=[] if check.__name__ in TELLING else [pytest.mark.slow])
+    for check in registry_contract.ALL
+]
+"""All of them, of which those that take long at real processes are left to the slow tests."""
+
+
+@pytest.mark.parametrize("check", CHECKS)
 async def test_contract_at_a_real_process(check: Check[Store], place: ServerPlace) -> None:
     await check(place)
 
@@ -43,16 +51,7 @@ def test_contract_in_simulation(check: Check[Store], seed: int, count: int) -> N
     simulate(scenario, seed=seed)
 
 
-TELLING = {"a_dead_servers_registration_goes", "registrations_are_made_again_after_an_outage"}
-
-
-@pytest.mark.parametrize(
-    "check",
-    [
-        pytest.param(check, id=check.__name__, marks=[] if check.__name__ in TELLING else [pytest.mark.slow])
-        for check in registry_contract.ALL
-    ],
-)
+@pytest.mark.parametrize("check", CHECKS)
 def test_contract_of_a_replicated_registry_in_simulation(check: Check[Store]) -> None:
     async def scenario(simulation: Simulation) -> None:
         place = SimulatedPlace(simulation, 3, replicated=True)

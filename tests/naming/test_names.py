@@ -67,7 +67,9 @@ async def test_the_client_of_a_stub_that_was_looked_up_is_closed_at_the_end(url:
 
 
 async def test_an_unknown_name_is_not_found_and_those_like_it_are_told(url: str) -> None:
-    await refuses(naming.lookup(f"{url}/orders", Shop), Code.NOT_FOUND, "'orders' is not bound; no name is$")
+    await refuses(
+        naming.lookup(f"{url}/orders", Shop), Code.NOT_FOUND, "'orders' is not bound; there are no names$"
+    )
     async with (
         rpcfw.serve(Shop()) as server,
         naming.bind(f"{url}/Shop orders", server),
@@ -82,7 +84,7 @@ async def test_an_unknown_name_is_not_found_and_those_like_it_are_told(url: str)
 
 async def test_a_name_of_another_service_is_refused_with_both(url: str) -> None:
     async with rpcfw.serve(Stock()) as server, naming.bind(f"{url}/stock", server):
-        why = "'stock' stands for shop.Stock at tcp://127.0.0.1:.*, not for shop.Orders"
+        why = "'stock' is bound to shop.Stock at tcp://127.0.0.1:.*, not to shop.Orders"
         await refuses(naming.lookup(f"{url}/stock", Shop), Code.FAILED_PRECONDITION, why)
 
 
@@ -130,7 +132,7 @@ async def test_rebinding_takes_a_name_and_who_had_it_hears_of_it(url: str) -> No
                 assert await after.who() == "two"
             while not first.lost:
                 await asyncio.sleep(0.01)
-            assert f"bound anew, to shop.Orders at {two.endpoint.address}" in first.lost
+            assert f"rebound to shop.Orders at {two.endpoint.address}" in first.lost
         assert await naming.names(url) == {}  # and does not come back
 
 
@@ -165,7 +167,7 @@ async def test_one_process_does_not_bind_a_name_twice_but_may_rebind_it(url: str
         rpcfw.Registration("shop.Orders", rpcfw.Endpoint.parse(f"tcp://127.0.0.1:700{n}")) for n in (1, 2)
     )
     async with registry.bind("orders", one) as held:
-        await refuses(registry.bind("orders", two), Code.ALREADY_EXISTS, "by this very process")
+        await refuses(registry.bind("orders", two), Code.ALREADY_EXISTS, "by this process")
         async with registry.bind("orders", two, replace=True):
             assert held.lost
             assert (await naming.names(url))["orders"] == two
@@ -212,7 +214,7 @@ async def test_a_server_that_listens_everywhere_is_bound_where_it_is_said_to_be(
         await refuses(
             naming.bind(f"{url}/orders", server),
             Code.INVALID_ARGUMENT,
-            "is where a server listens, not where it is reached",
+            "is an address to listen on, not to connect to",
         )
         place = f"tcp://127.0.0.1:{server.endpoint.port}"
         bound, found = (
@@ -258,7 +260,7 @@ def test_a_name_ends_with_the_lease_of_a_dead_binder() -> None:
         await refuses(
             naming.bind("rpcfw://names/orders", "tcp://two:7000", Shop),
             Code.ALREADY_EXISTS,
-            "'orders' is bound already",
+            "'orders' is already bound",
         )
         while await names_now():
             await asyncio.sleep(0.1)

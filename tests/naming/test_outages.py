@@ -11,7 +11,7 @@ import pytest
 import rpcfw
 from rpcfw import Limits, naming
 from rpcfw.cluster.options import ClusterOptions
-from rpcfw.naming import Bounds, NamingRegistry
+from rpcfw.naming import NamingRegistry, RegistryLimits
 from rpcfw.registry import Registration
 from rpcfw.testing import Host, Simulation, simulate
 from rpcfw.testing.host import Main
@@ -71,7 +71,7 @@ class Watcher:
 async def calling(url: str) -> AsyncIterator[list[str]]:
     """Calls all the while, by a client that trusts its registry at once; each must be answered."""
     answers: list[str] = []
-    async with rpcfw.connect(url, cluster=ClusterOptions(linger_s=0.0)) as client:
+    async with rpcfw.connect(url, cluster=ClusterOptions(stale_node_grace_s=0.0)) as client:
         stub = client.stub(Shop)
         await stub.who()
 
@@ -299,7 +299,7 @@ def test_one_registry_away_is_no_problem_and_both_are() -> None:
 def test_a_full_registry_refuses_one_server_and_keeps_the_others() -> None:
     async def scenario(simulation: Simulation) -> None:
         async def full(host: Host) -> None:
-            bounds = Bounds(max_registrations=2, per_client=1.0)
+            bounds = RegistryLimits(max_registrations=2, per_client=1.0)
             async with naming.serve("tcp://0.0.0.0:7400", bounds=bounds, limits=QUIET) as server:
                 await server.wait_closed()
 

@@ -15,11 +15,11 @@ import rpcfw
 from rpcfw import Code, RpcError, naming
 from rpcfw.naming import NamingRegistry, replicated
 from rpcfw.naming.interface import Answer, Claim
+from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.commands import FORMAT, Command, Expire, Lead, Register, Renew, Unbind, encode
 from rpcfw.naming.replicated.contract import Position, RegistryLeader
 from rpcfw.naming.replicated.machine import RegistryMachine
-from rpcfw.naming.replicated.server import Replica
-from rpcfw.naming.table import Bounds
+from rpcfw.naming.replicated.server import RegistryMember
 from rpcfw.testing import Host, Simulation, simulate
 from rpcfw.testing.registry_places import registration
 from rpcfw.testing.virtual_clock import VirtualClock
@@ -232,11 +232,11 @@ async def test_a_member_that_cannot_follow_its_leader_answers_with_what_it_has(
             return Position(count=1, clock=0.0)
 
     member: Any = None
-    replica = Replica(member, RegistryMachine(), {}, 4.0, Bounds())
-    replica._link = cast(Any, Ahead())
-    assert await replica.find("x") == Answer(None, settling_s=10.0)
+    registry_member = RegistryMember(member, RegistryMachine(), {}, 4.0, RegistryLimits())
+    registry_member._leader_client = cast(Any, Ahead())
+    assert await registry_member.find("x") == Answer(None, settling_s=10.0)
     with pytest.raises(RpcError, match="behind its leader") as caught:
-        await replica.unbind("x")
+        await registry_member.unbind("x")
     assert caught.value.code is Code.UNAVAILABLE
     assert virtual_clock.elapsed_s < 10.0
 
@@ -283,7 +283,7 @@ def a_command(rng: random.Random, at: float) -> Command:
             Renew(at, lease, number),
             Expire([lease]),
             Unbind(rng.choice("xyz"), lease, number),
-            Lead(at, 5.0, Bounds(max_names=2, max_per_service=3), FORMAT),
+            Lead(at, 5.0, RegistryLimits(max_names=2, max_per_service=3), FORMAT),
         ]
     )
 
@@ -311,7 +311,7 @@ def test_a_member_that_starts_from_a_snapshot_has_the_same_state_as_the_others(s
 
 def test_what_a_newer_version_has_written_stops_a_member_and_is_not_passed_over() -> None:
     machine = RegistryMachine()
-    for command in (encode(Lead(0.0, 5.0, Bounds(), FORMAT + 1)), b"\x81\xa4type\xa5merge"):
+    for command in (encode(Lead(0.0, 5.0, RegistryLimits(), FORMAT + 1)), b"\x81\xa4type\xa5merge"):
         for _ in range(2):
             with pytest.raises(ValueError, match=r"newer rpcfw|this version of rpcfw cannot read"):
                 machine.apply(command)

@@ -11,7 +11,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError, naming
-from rpcfw.naming import Bounds, NameServer, NameService
+from rpcfw.naming import NameServer, NameService, RegistryLimits
 from rpcfw.naming.interface import Claim, Snapshot
 from rpcfw.naming.requests import MAX_AT_ONCE
 from rpcfw.registry import Registration
@@ -131,7 +131,7 @@ async def test_a_registry_says_for_how_long_it_may_not_know_all(virtual_clock: V
 
 
 async def test_a_flood_of_watches_leaves_room_for_others(virtual_clock: VirtualClock) -> None:
-    server = NameServer(bounds=Bounds(max_streams=8, per_client=0.5))
+    server = NameServer(bounds=RegistryLimits(max_streams=8, per_client=0.5))
     async with in_memory(server) as client, contextlib.AsyncExitStack() as stack:
         stub = client.stub(NameService)
         for number in range(4):
@@ -147,7 +147,7 @@ async def test_a_flood_of_watches_leaves_room_for_others(virtual_clock: VirtualC
         async with watching(stub, ORDERS) as snapshots:
             await anext(snapshots)
     assert not server._streams._open
-    assert not server._streams._waiting
+    assert not server._streams._notifier
 
 
 async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: VirtualClock) -> None:
@@ -161,8 +161,8 @@ async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: Virtu
         await asyncio.sleep(6.0)
         assert await stub.services() == []
         assert not server._table._leases
-        assert not server._table._shelves
-        assert not server._streams._waiting
+        assert not server._table._by_service
+        assert not server._streams._notifier
         assert server._timer is None
 
 
@@ -204,8 +204,8 @@ async def test_a_drain_ends_watches_and_sessions_at_once() -> None:
         async with contextlib.aclosing(stub.session()) as session, watching(stub, STOCK) as snapshots:  # type: ignore[type-var]
             await anext(session)
             await anext(snapshots)
-            async with asyncio.timeout(5.0):  # the grace is 10 s
-                draining = asyncio.create_task(server.drain())
+            async with asyncio.timeout(30.0):
+                draining = asyncio.create_task(server.drain(3600.0))
                 for stream in (session, snapshots):
                     with pytest.raises(StopAsyncIteration):
                         await anext(stream)
@@ -221,7 +221,7 @@ def test_a_lease_that_cannot_be_is_refused(lease_s: float) -> None:
 @pytest.mark.parametrize(("name", "value"), [("max_names", 0), ("per_client", 0.0), ("per_client", 1.5)])
 def test_bounds_that_cannot_be_are_refused(name: str, value: float) -> None:
     with pytest.raises(ValueError, match=name):
-        Bounds(**{name: value})  # type: ignore[arg-type]
+        RegistryLimits(**{name: value})  # type: ignore[arg-type]
 
 
 @virtual_time

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-import random
 from typing import Any
 
 import pytest
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Claim, Refusal
-from rpcfw.naming.table import Bounds, Table
+from rpcfw.naming.limits import RegistryLimits
+from rpcfw.naming.table import LeaseTable
 from rpcfw.registry import Registration
 from rpcfw.testing.registry_places import ORDERS, STOCK, registration
+from tests.seed import seeded_rng
 
 
 class Place:
@@ -20,7 +21,7 @@ class Place:
 
     def __init__(self, **bounds: Any) -> None:
         self.news: list[str] = []
-        self.table = Table(10.0, Bounds(**bounds), self.news.append)
+        self.table = LeaseTable(10.0, RegistryLimits(**bounds), self.news.append)
         self._number = 0
 
     def register(
@@ -184,7 +185,7 @@ def test_who_lost_a_name_hears_of_it_and_never_takes_it_back(place: Place) -> No
     assert place.register("b", names=[claim("orders", 7002, replace=True)]) == []
     (lost,) = place.renew("a", 1.0) or []
     assert (lost.what, lost.is_name, lost.code) == ("orders", True, Code.ABORTED)
-    assert "bound anew, to shop.Orders at tcp://127.0.0.1:7002" in lost.message
+    assert "rebound to shop.Orders at tcp://127.0.0.1:7002" in lost.message
     (again,) = place.register("a", names=[claim("orders", 7001, replace=True)])  # it has not heard yet
     assert again == lost
     assert place.name("orders") == "tcp://127.0.0.1:7002"
@@ -268,9 +269,7 @@ def test_names_are_bounded_for_one_client_and_for_all() -> None:
 
 
 def test_nothing_is_left_of_who_has_come_and_gone_in_any_order() -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    rng, place, now = random.Random(seed), Place(max_registrations=40, max_names=6, per_client=0.4), 0.0
+    rng, place, now = seeded_rng(), Place(max_registrations=40, max_names=6, per_client=0.4), 0.0
     ports = range(7000, 7012)
     for number in range(1, 2000):
         now += rng.expovariate(1.0)
@@ -293,9 +292,11 @@ def test_nothing_is_left_of_who_has_come_and_gone_in_any_order() -> None:
         assert table._declared == sum(len(held.declared) for held in table._leases.values())
         claimed = {name for held in table._leases.values() for name in held.claims}
         assert set(table.names) == claimed
-        for shelf in table._shelves.values():
-            assert shelf.size == sum(len(listed.registration) for listed, _ in shelf.entries.values())
-            assert all(key in held.declared for key, (_, held) in shelf.entries.items())
+        for of_service in table._by_service.values():
+            assert of_service.size == sum(
+                len(listed.registration) for listed, _ in of_service.entries.values()
+            )
+            assert all(key in held.declared for key, (_, held) in of_service.entries.items())
         ends = [held.ends_at for held in table._leases.values()]
         assert ends == sorted(ends)
     place.table.expire(now + 10.0)

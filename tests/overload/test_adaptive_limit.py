@@ -10,8 +10,8 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, Middleware, RpcError
-from rpcfw.call import pack_metadata
 from rpcfw.limiter import Gradient, LagMeter, Priority
+from rpcfw.metadata import pack_metadata
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from tests.calls.place import Place
 from tests.calls.virtual import VirtualLoop, now, virtual_time

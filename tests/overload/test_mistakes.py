@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rpcfw.middleware import AdaptiveLimit, Bulkhead, CarryPriority, ConcurrencyLimit, RateLimit
+from rpcfw.middleware import AdaptiveLimit, Bulkhead, ConcurrencyLimit, PropagatePriority, RateLimit
 
 MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] = [
     (
@@ -24,7 +24,7 @@ MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] 
     (Bulkhead, (100,), {"share": "50%"}, "share='50%' is text: write 0.5"),
     (Bulkhead, (100,), {"shares": {"shop.Reports": "0.1"}}, "shop.Reports='0.1' is text: write 0.1"),
     (Bulkhead, (100,), {"shares": ["shop.Reports"]}, "shares=['shop.Reports'] is not a dict"),
-    (CarryPriority, ("critical",), {}, "default='critical' is not an object of the class Priority"),
+    (PropagatePriority, ("critical",), {}, "default='critical' is not an object of the class Priority"),
     (ConcurrencyLimit, ("8",), {}, "max_running='8' is text: write 8"),
     (ConcurrencyLimit, (8,), {"queue": "4"}, "queue='4' is text: write 4"),
     (ConcurrencyLimit, (8,), {"max_wait_s": "1"}, "max_wait_s='1' is text: write 1"),

@@ -9,12 +9,12 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, Middleware
-from rpcfw.call import pack_metadata
 from rpcfw.limiter import PRIORITY, Gradient, Priority, priority_of
+from rpcfw.metadata import pack_metadata
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
-from rpcfw.middleware.priority import CarryPriority
+from rpcfw.middleware.priority import PropagatePriority
 from tests.calls.place import Place
 from tests.calls.virtual import virtual_time
 from tests.overload.shop import Scene, Shop, cancel, refusal_of
@@ -87,8 +87,8 @@ class Relay:
 async def test_a_priority_holds_from_hop_to_hop() -> None:
     place, relay = Place("mem"), Relay()
     server = await place.serve(relay)
-    relay.next = place.connect(server, middleware=[CarryPriority()]).stub(Relay)
-    first = place.connect(server, middleware=[CarryPriority(Priority.SHEDDABLE)]).stub(Relay)
+    relay.next = place.connect(server, middleware=[PropagatePriority()]).stub(Relay)
+    first = place.connect(server, middleware=[PropagatePriority(Priority.SHEDDABLE)]).stub(Relay)
     plain = place.connect(server, middleware=[]).stub(Relay)
     for hops in (0, 1, 3):
         assert await first.hop(hops) == "sheddable"
@@ -107,7 +107,7 @@ async def test_other_metadata_stay_beside_the_priority() -> None:
     async def look(call: Call) -> None:
         seen.append(call.metadata)
 
-    carry = CarryPriority(Priority.CRITICAL)(look)
+    carry = PropagatePriority(Priority.CRITICAL)(look)
     await carry(Call(METHOD, ("",)))
     await carry(Call(METHOD, ("",), metadata_bytes=pack_metadata({"who": "ada"})))
     await carry(Call(METHOD, ("",), metadata_bytes=pack_metadata({"who": "ada", PRIORITY: "sheddable"})))

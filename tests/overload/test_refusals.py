@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import rpcfw
-from rpcfw import Call, Code, Handler, Middleware, RpcError
+from rpcfw import Call, Code, Handler, Middleware, Origin, RpcError
 from rpcfw.limiter import Gradient
 from rpcfw.middleware import Retry
 from rpcfw.middleware.adaptive import AdaptiveLimit
@@ -85,17 +85,38 @@ def refuse_before(handler: Handler) -> Handler:
     return refusing
 
 
-def fail_before(handler: Handler) -> Handler:
-    async def failing(call: Call) -> Any:
-        raise RpcError(Code.INTERNAL, "broken")
+def refuse_without_a_word(handler: Handler) -> Handler:
+    async def refusing(call: Call) -> Any:
+        raise RpcError(Code.PERMISSION_DENIED, "not you", {"realm": "shop"})
 
-    return failing
+    return refusing
+
+
+def answer_in_its_place(handler: Handler) -> Handler:
+    async def answering(call: Call) -> Any:
+        raise RpcError(Code.NOT_FOUND, "it is sold", executed=True)
+
+    return answering
+
+
+def ask_another_server(handler: Handler) -> Handler:
+    async def asking(call: Call) -> Any:
+        raise RpcError(Code.UNAVAILABLE, "the connection was lost", origin=Origin.CONNECTION)
+
+    return asking
 
 
 @pytest.mark.parametrize(
-    ("middleware", "executed"), [(refuse_after, True), (refuse_before, False), (fail_before, True)]
+    ("middleware", "executed"),
+    [
+        (refuse_after, True),
+        (refuse_before, False),
+        (refuse_without_a_word, False),
+        (answer_in_its_place, True),
+        (ask_another_server, True),
+    ],
 )
-def test_a_middleware_that_says_so_refuses_only_what_has_not_reached_the_handler(
+def test_a_middleware_refuses_only_what_has_not_reached_the_handler(
     middleware: Middleware, *, executed: bool
 ) -> None:
     @virtual_time

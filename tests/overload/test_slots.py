@@ -11,7 +11,6 @@ import pytest
 
 from rpcfw import Call, Code, Handler, Middleware, RpcError
 from rpcfw.limiter import Gradient
-from rpcfw.limiter.held import HeldItems
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
@@ -146,6 +145,7 @@ async def test_a_stream_that_is_left_fails_or_was_none_gives_its_slot_back(
 
 
 @each(COUNT_STREAMS)
+@pytest.mark.usefixtures("small_heap")
 async def test_a_stream_that_nobody_iterates_over_gives_its_slot_back(make: Make) -> None:
     limit, held = make()
 
@@ -189,23 +189,6 @@ async def test_streams_are_refused_by_an_adaptive_limit_that_is_full_but_do_not_
         for stream in streams:
             await stream.aclose()  # type: ignore[attr-defined]
         await scene.place.settle()
-
-
-@virtual_time
-async def test_held_items_let_go_once_however_they_end() -> None:
-    async def items() -> AsyncIterator[int]:
-        yield 1
-        yield 2
-
-    let_go: list[str] = []
-    held = HeldItems(items(), lambda: let_go.append("end"))
-    assert [item async for item in held] == [1, 2]
-    await held.aclose()
-    never_begun = HeldItems(items(), lambda: let_go.append("closed"))
-    await never_begun.aclose()
-    with pytest.raises(TypeError):
-        HeldItems(7, lambda: let_go.append("none"))
-    assert let_go == ["end", "closed", "none"]
 
 
 def test_middleware_wraps_without_a_loop() -> None:

@@ -13,10 +13,10 @@ import pytest
 
 import rpcfw
 from rpcfw.health import Status
-from rpcfw.membership import register
-from rpcfw.page_server import CONNECTION_S, MAX_CONNECTIONS, _HungUp
+from rpcfw.page_server import CONNECTION_S, MAX_CONNECTIONS, _Rejected
 from rpcfw.probes import Probes
 from rpcfw.registry import MemoryRegistry, MemoryStore
+from rpcfw.service_registration import register
 from tests.calls.place import QUIET, Place, until
 
 ANYWHERE = "127.0.0.1:0"
@@ -53,7 +53,7 @@ async def test_a_server_that_serves_lives_and_is_ready(place: Place) -> None:
         )
 
 
-async def test_a_service_that_does_badly_makes_it_unready_but_not_dead(place: Place) -> None:
+async def test_an_unhealthy_service_makes_it_unready_but_not_dead(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         server.health.set("shop.Orders", Status.NOT_SERVING)
@@ -82,7 +82,7 @@ async def test_before_it_listens_and_while_it_drains_it_lives_and_is_not_ready()
             assert (await ask(probes, "/readyz"))[0] == 200
             draining = asyncio.create_task(server.drain())
             await reached.wait()  # at the very beginning of the drain, before registries have heard
-            assert "[-]draining failed: the server is going" in (await ask(probes, "/readyz"))[1]
+            assert "[-]draining failed: the server is shutting down" in (await ask(probes, "/readyz"))[1]
             assert (await ask(probes, "/livez"))[0] == 200
             held.set()
             await draining
@@ -135,7 +135,7 @@ async def test_a_blocked_loop_is_measured_while_the_probes_stand(place: Place) -
 async def test_what_else_is_asked_is_refused_in_words(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
-        assert await ask(probes, "/") == (404, "there is nothing here; ask /livez, /healthz, /readyz\n")
+        assert await ask(probes, "/") == (404, "there is no such page; there are /livez, /healthz, /readyz\n")
         assert await ask(probes, "/livez", "POST") == (405, "only GET and HEAD are answered\n")
         assert await ask(probes, "/livez", "HEAD") == (200, "")
 
@@ -170,7 +170,7 @@ async def test_connections_over_the_limit_are_hung_up_on_and_others_are_still_an
         assert probes._pages._web is not None
         web = probes._pages._web
         await until(lambda: len(web.connections) == MAX_CONNECTIONS)
-        assert isinstance(probes._pages._accept(), _HungUp)
+        assert isinstance(probes._pages._accept(), _Rejected)
         reader, one_too_many = await connected(probes)
         assert await reader.read() == b""
         one_too_many.close()
@@ -188,16 +188,16 @@ async def test_a_connection_that_says_nothing_is_hung_up_on_after_a_while(place:
         assert probes._pages._web is not None
         web, now = probes._pages._web, asyncio.get_running_loop().time()
         await until(lambda: web.connections)
-        probes._pages._hang_up_on_the_late(now)
-        probes._pages._hang_up_on_the_late(now + CONNECTION_S - 0.01)
+        probes._pages._close_expired(now)
+        probes._pages._close_expired(now + CONNECTION_S - 0.01)
         assert len(web.connections) == 1
         (handler,) = web.connections
-        probes._pages._hang_up_on_the_late(now + CONNECTION_S)
+        probes._pages._close_expired(now + CONNECTION_S)
         assert handler.transport is None
         assert await reader.read() == b""
         writer.close()
         await until(lambda: not web.connections)
-        probes._pages._hang_up_on_the_late(now + CONNECTION_S)
+        probes._pages._close_expired(now + CONNECTION_S)
         assert not probes._pages._since
 
 
@@ -213,7 +213,7 @@ async def test_the_end_does_not_wait_for_a_connection_that_says_nothing(place: P
     writer.close()
 
 
-async def test_a_taken_port_is_told_with_the_mend(place: Place) -> None:
+async def test_a_taken_port_is_reported_with_the_fix(place: Place) -> None:
     server = await place.serve(Orders())
     with socket.create_server(("127.0.0.1", 0)) as taken:
         probes = Probes(server, f"127.0.0.1:{taken.getsockname()[1]}")

@@ -47,7 +47,7 @@ class OwnNameServer:
         self.ttl_s = 1
         self.failing: set[str] = set()
         self.silent: set[str] = set()
-        self.asked: list[str] = []
+        self.query_received: list[str] = []
         self.over_tcp = 0
         self._records: dict[str, dict[str, list[str]]] = {}
 
@@ -61,7 +61,7 @@ class OwnNameServer:
         question = query.question[0]
         name = question.name.to_text(omit_final_dot=True)
         kind = dns.rdatatype.to_text(question.rdtype)
-        self.asked.append(f"{name} {kind}")
+        self.query_received.append(f"{name} {kind}")
         if name in self.silent:
             return None
         response = dns.message.make_response(query)

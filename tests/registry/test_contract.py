@@ -38,9 +38,9 @@ class FaultyPlace(MemoryPlace):
 
 
 class SilentWhenEmpty(Faulty):
-    def _show(self, service: str) -> None:
+    def _publish(self, service: str) -> None:
         if self.store.registrations(service):
-            super()._show(service)
+            super()._publish(service)
 
 
 class ForgetsLabels(Faulty):
@@ -53,25 +53,25 @@ class ForgetsLabels(Faulty):
 
 class SeesOnlyItself(Faulty):
     def refresh(self, service: str | None = None) -> None:
-        for watched in self._board.watched():
-            self._board.publish(
+        for watched in self._hub.watched():
+            self._hub.publish(
                 watched, [entry for entry, _ in self._held.values() if entry.service == watched]
             )
 
-    def _show(self, service: str) -> None:
+    def _publish(self, service: str) -> None:
         self.refresh()
 
 
 class ShowsOnlyWhatIsNew(Faulty):
-    def _show(self, service: str) -> None:
+    def _publish(self, service: str) -> None:
         found = self.store.registrations(service) or frozenset()
-        self._board.publish(service, found - (self._board.known(service) or frozenset()))
+        self._hub.publish(service, found - (self._hub.known(service) or frozenset()))
 
 
 class MixesServices(Faulty):
-    def _show(self, service: str) -> None:
+    def _publish(self, service: str) -> None:
         entries = [entry.registration for entry in self.store._entries.values()]
-        self._board.publish(service, entries)
+        self._hub.publish(service, entries)
 
 
 class KeepsTheFirst(Faulty):
@@ -123,7 +123,7 @@ class OneWatchOnly(Faulty):
             async for snapshot in super().watch(service):
                 yield snapshot
         finally:
-            self._board.close()
+            self._hub.close()
 
 
 class ListsWhatWas(Faulty):
@@ -173,14 +173,14 @@ class LeavesATask(Faulty):
 
 class KeepsAfterClosing(Faulty):
     async def close(self) -> None:
-        self._board.close()
+        self._hub.close()
 
 
 class HasNoLeases(Faulty):
     @contextlib.asynccontextmanager
     async def register(self, registration: Registration) -> AsyncIterator[None]:
         async with super().register(registration):
-            self.store._entries[registration.key].end_lease()
+            self.store._entries[registration.key].cancel_timer()
             yield
 
 
@@ -194,7 +194,7 @@ class TakesALeaseOver(Faulty):
         async with super().register(registration):
             after = self.store._entries[registration.key]
             if timer is not None:
-                after.end_lease()
+                after.cancel_timer()
                 after.timer = timer
             self._stop_timer()
             yield
@@ -204,8 +204,8 @@ class EmptyInAnOutage(Faulty):
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if name == "problem" and value:
-            for service in self._board.watched():
-                self._board.publish(service, [])
+            for service in self._hub.watched():
+                self._hub.publish(service, [])
 
 
 class HidesItsProblem(Faulty):
@@ -223,7 +223,7 @@ class StopsAtAnOutage(Faulty):
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if name == "problem" and value:
-            self._board.close()
+            self._hub.close()
 
 
 class RegistersOnce(Faulty):
@@ -273,10 +273,10 @@ class ListsInAnOutage(Faulty):
 
 
 class StartsEmpty(Faulty):
-    def _show(self, service: str) -> None:
+    def _publish(self, service: str) -> None:
         if self.problem:
-            self._board.publish(service, [])
-        super()._show(service)
+            self._hub.publish(service, [])
+        super()._publish(service)
 
 
 class ClosesSlowly(Faulty):

@@ -1,4 +1,4 @@
-"""Endpoints from DNS, asked of real name servers over loopback; when to ask again, in virtual time."""
+"""Endpoints from DNS, query_received of real name servers over loopback; when to ask again, in virtual time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.dns import DnsRegistry
 from rpcfw.registry.dns_endpoints import MAX_TARGETS, DnsOptions, Finder
-from rpcfw.registry.dns_lookup import Answer, LookupFailed, Resolver, Target
+from rpcfw.registry.dns_lookup import DnsAnswer, DnsResolver, LookupFailed, SrvRecord
 from rpcfw.testing import registry_contract
 from rpcfw.testing.registry_contract import Check, Offers
 from rpcfw.testing.virtual_clock import VirtualClock
@@ -51,7 +51,7 @@ def opened(server: NameServer, rest: str) -> DnsRegistry:
 async def first(registry: Registry, service: str = ORDERS) -> list[str]:
     """The endpoints of the first snapshot; the registry is closed then."""
     watch = registry.watch(service)
-    async with asyncio.timeout(10.0):
+    async with asyncio.timeout(30.0):
         snapshot = await anext(watch)
     await registry.close()
     return sorted(str(entry.endpoint) for entry in snapshot)
@@ -169,7 +169,7 @@ async def test_the_last_answer_holds_while_the_name_server_fails(
     own.failing.clear()
     assert [entry.endpoint.address for entry in await after] == ["tcp://127.0.0.2:7000"]
     assert registry.problem == ""
-    assert [record.message for record in caplog.records if "the last answer still holds" in record.message]
+    assert [record.message for record in caplog.records if "the last answer is still used" in record.message]
     await registry.close()
 
 
@@ -189,7 +189,7 @@ async def test_closing_while_a_question_is_open_leaves_nothing(own: OwnNameServe
     own.silent.add("shop.test")
     registry = opened(own, "shop.test:7000?timeout_s=60")
     waiting = asyncio.ensure_future(anext(registry.watch(ORDERS), None))
-    while not own.asked:
+    while not own.query_received:
         await asyncio.sleep(0.01)
     await registry.close()
     assert await waiting is None
@@ -229,21 +229,21 @@ class Planned:
     """Answers with what stands in it; a text is a failure."""
 
     def __init__(self) -> None:
-        self.hosts: dict[str, Answer | str] = {}
-        self.srv: Answer | str = Answer((), 0.0)
-        self.asked_at: list[float] = []
+        self.hosts: dict[str, DnsAnswer | str] = {}
+        self.srv: DnsAnswer | str = DnsAnswer((), 0.0)
+        self.queried_at: list[float] = []
 
-    async def addresses(self, host: str, kind: str) -> Answer:
+    async def addresses(self, host: str, kind: str) -> DnsAnswer:
         if kind == "A":
-            self.asked_at.append(asyncio.get_running_loop().time())
-            return _given(self.hosts.get(host, Answer((), None, exists=False)))
-        return Answer(())
+            self.queried_at.append(asyncio.get_running_loop().time())
+            return _given(self.hosts.get(host, DnsAnswer((), None, exists=False)))
+        return DnsAnswer(())
 
-    async def targets(self, name: str) -> Answer:
+    async def targets(self, name: str) -> DnsAnswer:
         return _given(self.srv)
 
 
-def _given(answer: Answer | str) -> Answer:
+def _given(answer: DnsAnswer | str) -> DnsAnswer:
     if isinstance(answer, str):
         raise LookupFailed(answer)
     return answer
@@ -253,16 +253,17 @@ def finder(lookup: Planned, **options: str) -> Finder:
     return Finder("_orders._tcp.shop.test", None, lookup, DnsOptions(**options))  # type: ignore[arg-type]
 
 
-def targets(*weights: int) -> Answer:
-    return Answer(
-        tuple(Target(1, weight, f"h{number}", 7000 + number) for number, weight in enumerate(weights)), 60.0
+def targets(*weights: int) -> DnsAnswer:
+    return DnsAnswer(
+        tuple(SrvRecord(1, weight, f"h{number}", 7000 + number) for number, weight in enumerate(weights)),
+        60.0,
     )
 
 
 async def weights_of(*weights: int) -> list[int]:
     lookup = Planned()
     lookup.srv = targets(*weights)
-    lookup.hosts = {f"h{number}": Answer((f"10.0.0.{number}",), 60.0) for number in range(len(weights))}
+    lookup.hosts = {f"h{number}": DnsAnswer((f"10.0.0.{number}",), 60.0) for number in range(len(weights))}
     found = await finder(lookup).find()
     return [endpoint.weight for endpoint, _ in sorted(found.endpoints, key=lambda ranked: ranked[0].port)]
 
@@ -276,19 +277,19 @@ async def test_srv_weights_are_shares_and_zero_is_a_small_one() -> None:
 async def test_a_srv_host_without_an_answer_keeps_its_last_address() -> None:
     lookup = Planned()
     lookup.srv = targets(1, 1)
-    lookup.hosts = {"h0": Answer(("10.0.0.1",), 60.0), "h1": Answer(("10.0.0.2",), 30.0)}
+    lookup.hosts = {"h0": DnsAnswer(("10.0.0.1",), 60.0), "h1": DnsAnswer(("10.0.0.2",), 30.0)}
     names = finder(lookup)
     found = await names.find()
     assert [endpoint.host for endpoint, _ in found.endpoints] == ["10.0.0.1", "10.0.0.2"]
     assert (found.ttl_s, found.problem) == (30.0, "")
-    lookup.hosts = {"h0": Answer(("10.0.0.9",), 60.0), "h1": "no answer for h1"}
+    lookup.hosts = {"h0": DnsAnswer(("10.0.0.9",), 60.0), "h1": "no answer for h1"}
     found = await names.find()
     assert [endpoint.host for endpoint, _ in found.endpoints] == ["10.0.0.9", "10.0.0.2"]
-    assert (found.ttl_s, found.problem) == (0.0, "no answer for h1")  # asked again soon
+    assert (found.ttl_s, found.problem) == (0.0, "no answer for h1")  # query_received again soon
     lookup.hosts["h0"] = "no answer for h0"
     with pytest.raises(LookupFailed, match="no answer for h0"):
         await names.find()
-    lookup.hosts = {"h1": Answer(("10.0.0.2",), 60.0)}
+    lookup.hosts = {"h1": DnsAnswer(("10.0.0.2",), 60.0)}
     found = await names.find()
     assert [endpoint.host for endpoint, _ in found.endpoints] == ["10.0.0.2"]
     assert found.problem == "h0 does not exist in DNS"
@@ -297,7 +298,7 @@ async def test_a_srv_host_without_an_answer_keeps_its_last_address() -> None:
 async def test_with_tls_servers_prove_the_name_that_was_looked_up() -> None:
     lookup = Planned()
     lookup.srv = targets(1)
-    lookup.hosts = {"h0": Answer(("10.0.0.1",), 60.0), "shop.test": Answer(("10.0.0.2",), 60.0)}
+    lookup.hosts = {"h0": DnsAnswer(("10.0.0.1",), 60.0), "shop.test": DnsAnswer(("10.0.0.2",), 60.0)}
     by_srv = await finder(lookup, scheme="tls").find()
     assert [str(endpoint) for endpoint, _ in by_srv.endpoints] == [
         "tls://10.0.0.1:7000?weight=1&hostname=shop.test"
@@ -313,24 +314,26 @@ async def test_with_tls_servers_prove_the_name_that_was_looked_up() -> None:
 
 async def test_a_bounded_number_of_srv_records_is_looked_up(caplog: pytest.LogCaptureFixture) -> None:
     lookup = Planned()
-    lookup.srv = Answer(tuple(Target(1, 1, f"h{number}", 7000) for number in range(MAX_TARGETS + 5)), 60.0)
+    lookup.srv = DnsAnswer(
+        tuple(SrvRecord(1, 1, f"h{number}", 7000) for number in range(MAX_TARGETS + 5)), 60.0
+    )
     lookup.hosts = {
-        f"h{number}": Answer((f"10.0.{number >> 8}.{number & 255}",), 60.0)
+        f"h{number}": DnsAnswer((f"10.0.{number >> 8}.{number & 255}",), 60.0)
         for number in range(MAX_TARGETS + 5)
     }
     found = await finder(lookup).find()
-    assert len(found.endpoints) == MAX_TARGETS == len(lookup.asked_at)
+    assert len(found.endpoints) == MAX_TARGETS == len(lookup.queried_at)
     assert f"{MAX_TARGETS + 5} SRV records" in caplog.text
 
 
 async def asked_for(lookup: Planned, seconds: float, options: DnsOptions) -> list[float]:
-    """The pauses between the questions that a registry asks in so many seconds."""
+    """The pauses between the questions that a registry sends in a number of seconds."""
     registry = DnsRegistry("shop.test", 7000, lookup=lookup, options=options, rng=random.Random(7))
     watching = asyncio.ensure_future(_read(registry))
     await asyncio.sleep(seconds)
     await registry.close()
     await watching
-    return [later - earlier for earlier, later in zip(lookup.asked_at, lookup.asked_at[1:], strict=False)]
+    return [later - earlier for earlier, later in zip(lookup.queried_at, lookup.queried_at[1:], strict=False)]
 
 
 async def _read(registry: DnsRegistry) -> list[frozenset[Registration]]:
@@ -342,7 +345,7 @@ async def test_it_is_asked_again_when_the_answer_runs_out_within_bounds(
     ttl_s: float, pause_s: float, virtual_clock: VirtualClock
 ) -> None:
     lookup = Planned()
-    lookup.hosts = {"shop.test": Answer(("10.0.0.1",), ttl_s)}
+    lookup.hosts = {"shop.test": DnsAnswer(("10.0.0.1",), ttl_s)}
     pauses = await asked_for(lookup, 20 * pause_s, DnsOptions())
     assert 17 <= len(pauses) <= 19
     assert all(pause_s <= pause <= pause_s * 1.1 + 1e-6 for pause in pauses)
@@ -387,7 +390,7 @@ async def test_the_same_failure_is_logged_once(
         ("dns:///shop.test:7000?weight=1.5", "weight='1.5' must be a whole number"),
     ],
 )
-def test_a_wrong_url_is_refused_with_the_mend(url: str, message: str) -> None:
+def test_a_wrong_url_is_refused_with_the_fix(url: str, message: str) -> None:
     with pytest.raises(ValueError, match="dns://") as caught:
         open_registry(url)
     assert message in str(caught.value)
@@ -405,7 +408,7 @@ async def test_without_name_servers_of_this_system_it_says_so(monkeypatch: pytes
     def unconfigured(self: object, path: str) -> None:
         raise dns.resolver.NoResolverConfiguration("no nameservers")  # type: ignore[no-untyped-call]
 
-    resolver = Resolver()
+    resolver = DnsResolver()
     monkeypatch.setattr(dns.resolver.BaseResolver, "read_resolv_conf", unconfigured)
     with pytest.raises(LookupFailed, match="cannot look up A of shop: no nameservers"):
         await resolver.addresses("shop", "A")

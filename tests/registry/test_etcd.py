@@ -11,9 +11,9 @@ import pytest
 
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry import Registration, Registry, etcd_gateway, etcd_watch, upkeep
+from rpcfw.registry import Registration, Registry, etcd_gateway, etcd_watch, lease_keeper
 from rpcfw.registry.etcd import EtcdRegistry
-from rpcfw.registry.etcd_gateway import Done, Gateway, Ranged, base64_of
+from rpcfw.registry.etcd_gateway import Gateway, RangeResponse, TxnResponse, base64_of
 from rpcfw.testing import registry_contract, registry_failures
 from rpcfw.testing.registry_expectations import Watch, opened
 from rpcfw.testing.registry_places import Check, Outages, Store, registration
@@ -40,7 +40,7 @@ def prefix(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(autouse=True)
 def short_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "LEAVING_S", 0.3)
+    monkeypatch.setattr(lease_keeper, "LEAVING_S", 0.3)
 
 
 def place_of(etcd: Etcd, prefix: str, *, forgets: bool = False) -> ServerPlace:
@@ -115,7 +115,7 @@ async def test_a_key_that_was_deleted_is_put_again(place: ServerPlace, gateway: 
         watch = Watch(place, registry)
         await watch.until(registration())
         key = base64_of(f"{prefix}/shop.Orders/{registration().endpoint.address}")
-        await gateway.ask("kv/deleterange", {"key": key}, Done)
+        await gateway.ask("kv/deleterange", {"key": key}, TxnResponse)
         await watch.until()
         await watch.until(registration())
         await watch.close()
@@ -128,8 +128,8 @@ async def test_a_lease_that_was_revoked_is_made_again(
         watch = Watch(place, registry)
         await watch.until(registration())
         key = base64_of(f"{prefix}/shop.Orders/{registration().endpoint.address}")
-        ranged = await gateway.ask("kv/range", {"key": key}, Ranged)
-        await gateway.ask("lease/revoke", {"ID": str(ranged.kvs[0].lease)}, Done)
+        ranged = await gateway.ask("kv/range", {"key": key}, RangeResponse)
+        await gateway.ask("lease/revoke", {"ID": str(ranged.kvs[0].lease)}, TxnResponse)
         await watch.until()
         await watch.until(registration())
         await watch.close()
@@ -139,7 +139,7 @@ async def test_a_lease_that_was_revoked_is_made_again(
     ("endpoint", "why"),
     [
         ("unix:///run/shop.sock", "not an address on a network"),
-        ("tcp://0.0.0.0:7000", "where a server listens, not where it is reached"),
+        ("tcp://0.0.0.0:7000", "an address to listen on, not to connect to"),
         (f"tcp://127.0.0.1:7000?note={'x' * 5000}", "over 4,096"),
     ],
 )
@@ -178,8 +178,10 @@ async def test_after_a_compaction_the_range_is_read_anew(
             await watch.until(registration(7001))
             await place.relay_of(client).cut()
         async with server.register(registration(7002)):
-            head = (await gateway.ask("kv/range", {"key": base64_of("none")}, Ranged)).header
-            await gateway.ask("kv/compaction", {"revision": str(head.revision), "physical": True}, Done)
+            head = (await gateway.ask("kv/range", {"key": base64_of("none")}, RangeResponse)).header
+            await gateway.ask(
+                "kv/compaction", {"revision": str(head.revision), "physical": True}, TxnResponse
+            )
             before = len(ranges)
             await place.relay_of(client).open()
             await watch.until(registration(7002))
@@ -192,7 +194,7 @@ async def test_a_watch_that_is_silent_is_found_out(
     place: ServerPlace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_watch, "CHECK_S", 0.2)
-    monkeypatch.setattr(etcd_watch.Follower, "_apply", lambda self, message: True)
+    monkeypatch.setattr(etcd_watch.EtcdFollower, "_apply", lambda self, message: True)
     async with opened(place) as registry:
         watch = Watch(place, registry)
         await watch.until()
@@ -240,11 +242,11 @@ async def test_entries_that_are_none_are_left_out_and_told_once(
             for _ in range(2):
                 for address, value in bad.items():
                     key = base64_of(f"{prefix}/shop.Orders/{address}")
-                    await gateway.ask("kv/put", {"key": key, "value": base64_of(value)}, Done)
+                    await gateway.ask("kv/put", {"key": key, "value": base64_of(value)}, TxnResponse)
             async with registry.register(other):
                 await watch.until(registration(), other)
             await watch.close()
-    told = [record.getMessage() for record in caplog.records if "left out" in record.getMessage()]
+    told = [record.getMessage() for record in caplog.records if "is skipped" in record.getMessage()]
     assert len(told) == 3, told
 
 
@@ -277,7 +279,7 @@ async def test_an_answer_that_is_too_long_is_not_read(
         assert caught.value.code is Code.UNAVAILABLE
 
 
-async def test_an_etcd_that_is_away_is_told_with_the_mend() -> None:
+async def test_an_etcd_that_is_away_is_reported_with_the_fix() -> None:
     registry = EtcdRegistry(["http://127.0.0.1:1"])
     said = "etcd at http://127.0.0.1:1 cannot be reached: connection refused; check that etcd runs"
     with pytest.raises(RpcError, match=said):
@@ -294,7 +296,7 @@ async def test_what_is_not_etcd_is_named() -> None:
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     registry = EtcdRegistry([f"http://127.0.0.1:{port}"])
-    with pytest.raises(RpcError, match=f"etcd at http://127.0.0.1:{port} answers what is not etcd's"):
+    with pytest.raises(RpcError, match=f"etcd at http://127.0.0.1:{port} sent an answer that is not etcd's"):
         await registry.services()
     await registry.close()
     server.close()

@@ -13,8 +13,8 @@ import trustme
 
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry
-from rpcfw.registry.etcd_gateway import Done, Gateway
-from rpcfw.registry.etcd_login import Login
+from rpcfw.registry.etcd_gateway import Gateway, TxnResponse
+from rpcfw.registry.etcd_login import EtcdLogin
 from rpcfw.testing.registry_places import ORDERS, registration
 from tests.registry.servers import Etcd, EtcdOfFile, free_port, owned
 from tests.transport.curt import hanging_up
@@ -42,14 +42,14 @@ async def until(registry: Registry, *expected: Registration) -> None:
 
 @contextlib.asynccontextmanager
 async def administrator(etcd: Etcd) -> AsyncIterator[Gateway]:
-    gateway = Gateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=5.0, login=Login("root", "all"))
+    gateway = Gateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=5.0, login=EtcdLogin("root", "all"))
     yield gateway
     await gateway.close()
 
 
 async def tell(root: Gateway, *requests: tuple[str, dict[str, Any]]) -> None:
     for path, body in requests:
-        await root.ask(f"auth/{path}", body, Done)
+        await root.ask(f"auth/{path}", body, TxnResponse)
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -
         ),
     ],
 )
-async def test_what_a_user_lacks_is_told_with_the_fix(guarded: Etcd, login: str, why: str) -> None:
+async def test_what_a_user_lacks_is_reported_with_the_fix(guarded: Etcd, login: str, why: str) -> None:
     registry = open_registry(f"etcd://{login}127.0.0.1:{guarded.port}")
     with pytest.raises(RpcError, match=why):
         await registry.services()

@@ -147,12 +147,12 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not known here"),
         ("s.toml", '[services."a"]\nversion = 2\n', "line 2: a: version 2 must be a text"),
         ("s.toml", '[services]\n"a" = "tcp://x:1"\n', "line 2: a: 'tcp://x:1' must be a list of URLs"),
-        ("s.json", '{"services":' * 50_000, "too many values inside each other"),
+        ("s.json", '{"services":' * 50_000, "values are nested too deeply"),
         ("s.toml", "\n\nx = '\xff'", "line 3: not UTF-8: x = '\\xff'; save it as UTF-8"),
         (
             "s.toml",
             '[services]\nshop.Stock = ["tcp://x:1", "tcp://y:1"]\n',
-            "line 2: shop.Stock is read as tables inside each other; "
+            "line 2: shop.Stock is read as nested tables; "
             'quote the name: "shop.Stock" = ["tcp://x:1", "tcp://y:1"]',
         ),
         ("s.toml", "[services.shop.Stock]\nendpoints = []\n", 'quote the name: [services."shop.Stock"]'),
@@ -160,7 +160,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         (
             "s.json",
             '{"services": {"a": {"B": []}}}',
-            'a.B is read as tables inside each other; quote the name: "a.B": []',
+            'a.B is read as nested tables; quote the name: "a.B": []',
         ),
         (
             "s.toml",
@@ -193,7 +193,7 @@ async def test_a_broken_file_keeps_what_was_known_and_names_the_line(
     assert problem in watched.registry.problem
     assert watched.shown == [[ONE]]
     messages = [record.message for record in caplog.records if record.name == "rpcfw.registry"]
-    assert messages == [f"{watched.registry.problem}; what it said before still holds"]  # once
+    assert messages == [f"{watched.registry.problem}; its last valid content is still used"]  # once
     put(path, good)
     await asyncio.sleep(1.0)
     assert (watched.registry.problem, watched.shown) == ("", [[ONE]])
@@ -345,13 +345,13 @@ async def test_a_refused_registration_names_the_file_and_the_service(tmp_path: P
     ("url", "message"),
     [
         ("file://services.toml", "a file is an absolute path with three slashes"),
-        ("file:///etc/services.yaml", "is neither a .toml nor a .json file"),
+        ("file:///etc/services.yaml", "does not end in .toml or .json"),
         ("file:///etc/services.toml?interval_s=0", "interval_s=0.0 must be above 0"),
         ("file:///etc/services.toml?interval_s=soon", "'soon'"),
         ("file:///etc/services.toml?every=1", "'every' is not an option of a file; interval_s is"),
     ],
 )
-def test_a_wrong_url_is_refused_with_the_mend(url: str, message: str) -> None:
+def test_a_wrong_url_is_refused_with_the_fix(url: str, message: str) -> None:
     with pytest.raises(ValueError, match="file://") as caught:
         open_registry(url)
     assert message in str(caught.value)

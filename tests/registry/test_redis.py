@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager
 import pytest
 
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry import Registry, redis_store, redis_watch, upkeep
+from rpcfw.registry import Registry, lease_keeper, redis_store, redis_watch
 from rpcfw.registry.redis import RedisRegistry
 from rpcfw.testing import registry_contract
 from rpcfw.testing.registry_expectations import Watch, opened
@@ -32,7 +32,7 @@ def prefix(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(autouse=True)
 def short_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "LEAVING_S", 0.3)
+    monkeypatch.setattr(lease_keeper, "LEAVING_S", 0.3)
 
 
 @pytest.fixture
@@ -169,13 +169,13 @@ async def test_a_silent_channel_is_asked_for_a_sign_of_life(
     place: ServerPlace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     channels: list[None] = []
-    changes = redis_store.Server.changes
+    changes = redis_store.RedisServer.changes
 
-    def counted(self: redis_store.Server) -> AbstractAsyncContextManager[redis_store.Changes]:
+    def counted(self: redis_store.RedisServer) -> AbstractAsyncContextManager[redis_store.Changes]:
         channels.append(None)
         return changes(self)
 
-    monkeypatch.setattr(redis_store.Server, "changes", counted)
+    monkeypatch.setattr(redis_store.RedisServer, "changes", counted)
     monkeypatch.setattr(redis_store, "SILENCE_S", 0.05)
     monkeypatch.setattr(redis_watch, "READ_S", 600.0)
     async with opened(place) as registry:
@@ -211,7 +211,7 @@ async def test_entries_that_are_none_are_left_out_and_told_once(
             async with registry.register(registration(7009)):
                 await watch.until(registration(), registration(7009))
             await watch.close()
-    told = [record.getMessage() for record in caplog.records if "left out" in record.getMessage()]
+    told = [record.getMessage() for record in caplog.records if "is skipped" in record.getMessage()]
     assert len(told) == 3, told  # the fourth does not even cross the network
 
 
@@ -243,7 +243,7 @@ def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
         RedisRegistry.from_url(url)
 
 
-async def test_a_redis_that_is_away_or_is_none_is_told_with_the_mend() -> None:
+async def test_a_redis_that_is_away_or_is_no_redis_is_reported_with_the_fix() -> None:
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1000)
         writer.close()

@@ -17,7 +17,7 @@ from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry, redis_watch
 from rpcfw.registry.redis import RedisRegistry
 from rpcfw.registry.redis_client import open_clients
-from rpcfw.registry.redis_errors import COMMANDS, away
+from rpcfw.registry.redis_errors import COMMANDS, unavailable
 from rpcfw.testing.registry_expectations import Watch, opened
 from rpcfw.testing.registry_places import ORDERS, registration
 from tests.registry.servers import Redis, RedisSentinel, Relay, ServerPlace, free_port, owned
@@ -102,9 +102,7 @@ async def test_a_certificate_for_another_host_is_refused_by_name(certificates: P
 async def test_a_certificate_of_an_unknown_authority_is_told_with_the_option(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost") as port:
         registry = open_registry(f"rediss://localhost:{port}")
-        with pytest.raises(
-            RpcError, match=r"its certificate was refused: .*; name the file of who signed it"
-        ):
+        with pytest.raises(RpcError, match=r"its certificate was refused: .*; give the root certificate"):
             await registry.services()
         await registry.close()
 
@@ -140,6 +138,12 @@ async def test_sentinels_and_their_primary_speak_tls(certificates: Path) -> None
             async with registry.register(registration()):
                 await until(registry, registration())
             await registry.close()
+
+
+def test_a_url_may_name_several_sentinels_some_by_their_ipv6_address() -> None:
+    clients = open_clients("redis://10.0.0.5,[::1]:2?sentinel=main", 1.0)
+    places = [client.connection_pool.connection_kwargs for client in clients.sentinels]
+    assert [(place["host"], place["port"]) for place in places] == [("10.0.0.5", 26379), ("::1", 2)]
 
 
 @pytest.mark.parametrize("query", ["", "?sentinel=main"])
@@ -308,8 +312,8 @@ async def test_a_permission_that_a_user_lacks_is_named(rules: str, why: str) -> 
     ],
 )
 def test_each_wording_of_a_missing_permission_is_understood(said: str, missing: str) -> None:
-    outside = away("h", "rpcfw", NoPermissionError(said))
-    inside = away(
+    outside = unavailable("h", "rpcfw", NoPermissionError(said))
+    inside = unavailable(
         "h", "rpcfw", ResponseError(f"ACL failure in script: {said} script: 9ac9, on @user_script:2.")
     )
     for error in (outside, inside):
@@ -320,7 +324,7 @@ def test_a_replica_is_known_by_the_error_of_a_script_before_redis_7() -> None:
     said = (
         "Error running script (call to f_9ac9): @user_script:33: -READONLY You can't write against a replica."
     )
-    assert "is a replica, which takes no changes" in str(away("h", "rpcfw", ResponseError(said)))
+    assert "is a replica, which takes no changes" in str(unavailable("h", "rpcfw", ResponseError(said)))
 
 
 async def test_without_the_channel_all_works_and_the_missing_permission_is_told(
@@ -340,7 +344,7 @@ async def test_without_the_channel_all_works_and_the_missing_permission_is_told(
             async with contextlib.aclosing(client.watch(ORDERS)) as watch:
                 await anext(watch)
                 async with asyncio.timeout(PATIENCE_S):
-                    while "noticed late" not in client.problem:
+                    while "noticed later" not in client.problem:
                         await asyncio.sleep(0.01)
             await server.ask(command("ACL", "SETUSER", "ada", "&rpcfw:changes"))
             async with member.register(registration(7003)):

@@ -11,8 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack
 
 import pytest
-from zeroconf import Zeroconf
-from zeroconf._protocol.outgoing import DNSOutgoing
+from zeroconf import DNSOutgoing, Zeroconf
 
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
@@ -20,14 +19,15 @@ from rpcfw.registry import Registration, Registry
 from rpcfw.registry import zeroconf as under_test
 from rpcfw.registry.zeroconf import ZeroconfRegistry
 from rpcfw.registry.zeroconf_announcer import Announcer
+from rpcfw.registry.zeroconf_cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE
 from rpcfw.registry.zeroconf_network import BURST, MAX_PACKET_BYTES
-from rpcfw.registry.zeroconf_question import Asker
-from rpcfw.registry.zeroconf_records import MAX_TXT_BYTES, Said, txt_of
-from rpcfw.registry.zeroconf_table import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE
+from rpcfw.registry.zeroconf_query import OneShotQuerier
+from rpcfw.registry.zeroconf_records import MAX_TXT_BYTES, Announcement, txt_of
 from rpcfw.testing import registry_contract
 from rpcfw.testing.registry_expectations import Watch, opened
 from rpcfw.testing.registry_places import Check, Leases, registration
 from tests.registry.servers import Dying
+from tests.seed import seeded_rng
 
 CHECKS = (*registry_contract.REGISTERING, *registry_contract.LEASES)
 
@@ -65,7 +65,16 @@ def place(group: str) -> NetworkPlace:
     return NetworkPlace(group)
 
 
-@pytest.mark.parametrize("check", CHECKS, ids=registry_contract.name_of)
+TELLING = {"a_dead_servers_registration_goes", "a_slow_watcher_sees_the_last_state"}
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        pytest.param(check, id=check.__name__, marks=[] if check.__name__ in TELLING else [pytest.mark.slow])
+        for check in CHECKS
+    ],
+)
 async def test_contract(check: Check[Leases], place: NetworkPlace) -> None:
     await check(place)
 
@@ -253,37 +262,37 @@ async def test_who_is_known_already_does_not_answer_again(
     async with opened(place) as client:
         assert isinstance(client, ZeroconfRegistry)
         await client.services()
-        assert client._table.of("shop.Orders") == three
+        assert client._cache.of("shop.Orders") == three
         answers: dict[bytes, int] = {}
         all_answered = asyncio.Event()
 
-        def counted(self: Asker, data: bytes, source: tuple[object, ...]) -> None:
+        def counted(self: OneShotQuerier, data: bytes, source: tuple[object, ...]) -> None:
             answers[data[:2]] = answers.get(data[:2], 0) + 1
-            if answers.get(asker._asked[-1]) == len(three):
+            if answers.get(querier._recent[-1]) == len(three):
                 all_answered.set()
 
-        monkeypatch.setattr(Asker, "receive", counted)
-        asker = client._network._asker
-        asker.ask(client._table.left_s(asyncio.get_running_loop().time()))
-        asker.ask({})
+        monkeypatch.setattr(OneShotQuerier, "receive", counted)
+        querier = client._network._querier
+        querier.query(client._cache.left_s(asyncio.get_running_loop().time()))
+        querier.query({})
         async with asyncio.timeout(FIRST_SNAPSHOT_S):
             await all_answered.wait()
-        assert [*answers] == [asker._asked[-1]], "nobody answers the question that names them"
+        assert [*answers] == [querier._recent[-1]], "nobody answers the question that names them"
 
 
 async def test_an_answer_counts_only_from_a_responder_and_to_a_question_that_was_asked() -> None:
     taken: list[bytes] = []
-    asker = Asker(lambda data, source: taken.append(data), random.Random(1))
-    asker.ask({})
+    querier = OneShotQuerier(lambda data, source: taken.append(data), random.Random(1))
+    querier.query({})
     number = random.Random(1).getrandbits(16).to_bytes(2)
     other = bytes(byte ^ 1 for byte in number)
     response, query = b"\x84\x00", b"\x00\x00"
-    asker.receive(number + response, ("127.0.0.1", 5354))
-    asker.receive(other + response, ("127.0.0.1", 5353))
-    asker.receive(number + query, ("127.0.0.1", 5353))
-    asker.receive(b"", ("127.0.0.1", 5353))
+    querier.receive(number + response, ("127.0.0.1", 5354))
+    querier.receive(other + response, ("127.0.0.1", 5353))
+    querier.receive(number + query, ("127.0.0.1", 5353))
+    querier.receive(b"", ("127.0.0.1", 5353))
     assert not taken
-    asker.receive(number + response, ("127.0.0.1", 5353))
+    querier.receive(number + response, ("127.0.0.1", 5353))
     assert taken == [number + response]
 
 
@@ -291,7 +300,7 @@ async def test_an_answer_counts_only_from_a_responder_and_to_a_question_that_was
 
 
 @pytest.mark.slow
-async def test_a_network_without_multicast_is_a_problem_with_a_mend(
+async def test_a_network_without_multicast_is_a_problem_with_a_fix(
     place: NetworkPlace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def nothing(*what: object) -> None:
@@ -303,11 +312,11 @@ async def test_a_network_without_multicast_is_a_problem_with_a_mend(
             await watch.until(registration(7001))
             with monkeypatch.context() as broken:
                 assert isinstance(client, ZeroconfRegistry)
-                client._network.ask()  # and the library would answer this one, with all it knows by then
+                client._network.query()  # and the library would answer this one, with all it knows by then
                 broken.setattr(Zeroconf, "async_send", nothing)
-                broken.setattr(Asker, "ask", nothing)
+                broken.setattr(OneShotQuerier, "query", nothing)
                 with pytest.raises(
-                    RpcError, match=r"what is sent there is not heard; .* use another registry"
+                    RpcError, match=r"packets that are sent there do not arrive; .* use another registry"
                 ) as caught:
                     async with server.register(registration(7002)):
                         pass
@@ -333,7 +342,7 @@ async def test_an_interface_that_this_host_has_not_is_a_problem() -> None:
     [
         ("zeroconf://eth0", "neither 'all' nor an address of this host"),
         ("zeroconf://0.0.0.0", "write zeroconf://all"),
-        ("zeroconf://127.0.0.1:5353", "more than an interface"),
+        ("zeroconf://127.0.0.1:5353", "may only have an interface"),
         ("zeroconf://?ttl_s=600", "must be from 1 to 120 seconds"),
         ("zeroconf://?group=" + "x" * 64, "longer than 63 bytes"),
         ("zeroconf://?lease_s=3", "unknown option lease_s"),
@@ -354,19 +363,17 @@ async def test_by_default_nothing_leaves_or_enters_loopback(place: NetworkPlace)
         library = registry._network._zeroconf
         assert library is not None
         assert {sender.sock_name[0] for sender in library.zeroconf.engine.senders} == {"127.0.0.1"}
-        known = len(registry._table)
+        known = len(registry._cache)
         registry._network.receive(packet(7099, ""), "192.0.2.77", lambda: pytest.fail("answered"))
-        assert len(registry._table) == known
+        assert len(registry._cache) == known
         registry._network.receive(packet(7099, ""), "127.0.0.1", lambda: pytest.fail("answered"))
-        assert len(registry._table) == known + 1
+        assert len(registry._cache) == known + 1
         assert threading.active_count() == threads
     await registry.close()
 
 
 async def test_what_is_not_dns_harms_nothing(place: NetworkPlace) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
-    rng = random.Random(seed)
+    rng = seeded_rng()
     async with opened(place) as registry, registry.register(registration()):
         assert isinstance(registry, ZeroconfRegistry)
         whole = packet(7099, "")
@@ -396,7 +403,7 @@ def packet(port: int, group: str, service: str = "shop.Orders", label: str = "f"
 
     async def announce() -> None:
         wire = Wire()
-        announcer = Announcer(wire, group=group, owner="x", ttl_s=60, heard=lambda label: None)  # type: ignore[arg-type]
+        announcer = Announcer(wire, group=group, owner="x", ttl_s=60, last_announcement=lambda label: None)  # type: ignore[arg-type]
         info = await announcer._info(registration(port, service=service))
         wire.announce(info)
 
@@ -409,7 +416,7 @@ def packet(port: int, group: str, service: str = "shop.Orders", label: str = "f"
 
 
 def flood(count: int, group: str) -> Iterator[bytes]:
-    """Announcements of so many servers that do not exist, of some services."""
+    """Announcements of a number of servers that do not exist, for several services."""
     templates = [packet(7099, group, f"shop.S{number}") for number in range(8)]
     templates.append(packet(7099, group))
     for number in range(count):
@@ -426,13 +433,13 @@ async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
         await watch.until(registration())
         packets = [*flood(20_000, group)]
         read: list[object] = []
-        hear = client._network._heard
+        hear = client._network._received
 
-        def counted(said: Mapping[str, Said]) -> None:
+        def counted(said: Mapping[str, Announcement]) -> None:
             read.append(None)
             hear(said)
 
-        client._network._heard = counted
+        client._network._received = counted
         tracemalloc.start()
         before, _ = tracemalloc.get_traced_memory()
         for number, data in enumerate(packets):
@@ -442,9 +449,9 @@ async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
         after, _ = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         assert len(read) < BURST + 8000, "the others are dropped unread"
-        assert len(client._table) <= MAX_IN_ALL + MAX_INCOMPLETE
+        assert len(client._cache) <= MAX_IN_ALL + MAX_INCOMPLETE
         assert after - before < 20_000_000
-        assert registration() in client._table.of("shop.Orders")
+        assert registration() in client._cache.of("shop.Orders")
         await watch.until_true(lambda found: registration() in found, "the one that is true")
         await watch.close()
 
@@ -470,7 +477,7 @@ async def test_a_flood_through_the_network_leaves_a_server_where_it_was(
                 await calm.until(registration(7002, service="shop.Calm"))
                 await calm.close()
             await watch.until_true(lambda found: registration() in found, "the one that is true")
-            assert len(client._table) <= MAX_IN_ALL + MAX_INCOMPLETE  # type: ignore[attr-defined]
+            assert len(client._cache) <= MAX_IN_ALL + MAX_INCOMPLETE  # type: ignore[attr-defined]
             await watch.close()
 
 

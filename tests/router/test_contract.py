@@ -67,6 +67,7 @@ def test_the_same_nodes_and_call_give_the_same_sequence_for_balancers_to_remembe
     assert len(seen) <= 2  # a canary has two
 
 
+@pytest.mark.usefixtures("small_heap")
 def test_nodes_that_are_gone_are_let_go(router: Router) -> None:
     nodes = some(8, rng := random.Random(SEED))
     gone = weakref.ref(nodes[0])

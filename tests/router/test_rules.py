@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from rpcfw.balancer import by_argument
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.router import ByTag, ByVersion, Canary, PreferZone
 from tests.balancer.nodes import PLAIN, FakeNode, keyed, many, names, plain
 from tests.calls.virtual import virtual_time
@@ -211,8 +211,8 @@ async def test_a_route_says_that_a_canary_or_a_zone_has_fallen_back_to_all_nodes
     near = [FakeNode("a", labels={"zone": "eu"}), FakeNode("b", labels={"zone": "eu"})]
     far = [FakeNode(name, labels={"zone": "us"}) for name in "cdefg"]
     for router, nodes, notes in (
-        (canary, old, ["Canary: it falls to version 2.0, of which no node is there"]),
-        (Canary({"2.0": 0.0}), new, ["Canary: no node of another version is there, so any node may take it"]),
+        (canary, old, ["Canary: it should go to version 2.0, which no node has"]),
+        (Canary({"2.0": 0.0}), new, ["Canary: no node has another version, so any node may take it"]),
         (canary, both, []),
         (canary, new, []),
         (
@@ -224,7 +224,7 @@ async def test_a_route_says_that_a_canary_or_a_zone_has_fallen_back_to_all_nodes
         (zone, [*near, *far[:2]], []),
         (zone, near, []),
     ):
-        route = Route()
+        route = CallRoute()
         for call in (PLAIN, msgspec.structs.replace(PLAIN, route=route)):
             router.route(nodes, call)
         assert [note.what for note in route.notes] == notes

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from rpcfw.balancer import by_argument, by_metadata
-from rpcfw.call import Route
+from rpcfw.call_route import CallRoute
 from rpcfw.router import Sticky
 from tests.balancer.nodes import OTHER, PLAIN, FakeNode, keyed, many, plain
 
@@ -65,7 +65,7 @@ def test_a_call_without_a_key_may_go_anywhere() -> None:
 
 def test_the_next_attempt_of_a_failed_call_may_go_elsewhere_and_the_key_stays() -> None:
     router, nodes = new(), many(3)
-    home, route = place(router, nodes, "ada"), Route()
+    home, route = place(router, nodes, "ada"), CallRoute()
     assert list(router.route(nodes, keyed("ada", route=route))) == [home]
     route.tried.append(home.endpoint.address)
     assert router.route(nodes, keyed("ada", route=route)) is nodes

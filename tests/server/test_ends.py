@@ -16,7 +16,7 @@ import rpcfw
 from rpcfw import Code, RpcError, TlsConfig
 from rpcfw.transport import TlsTransport
 from rpcfw.wire.frames import GOAWAY
-from rpcfw.wire.handshake import Hello, Settings
+from rpcfw.wire.handshake import ConnectionLimits, Hello
 from tests.calls.contract import Contract, Service, Step
 from tests.calls.place import Place, connection_of, limits
 from tests.calls.virtual import now, virtual_time
@@ -55,7 +55,7 @@ async def test_a_handler_that_closes_its_server_does_not_stop_the_end_half_way()
         with pytest.raises(RpcError) as caught:
             await stub.close()
         assert caught.value.code is Code.UNAVAILABLE
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             await server.wait_closed()
         assert_ended(server)
 
@@ -75,7 +75,7 @@ async def test_any_number_of_cancelled_drains_reach_the_end() -> None:
     for drain in drains:
         drain.cancel()
         await asyncio.sleep(0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         await server.wait_closed()
     assert all(drain.cancelled() for drain in drains)
     assert_ended(server)
@@ -137,10 +137,10 @@ async def test_a_client_amid_its_tls_handshake_is_not_served_once_the_server_has
     reader, writer = await asyncio.open_connection(server.endpoint.host, server.endpoint.port)
     await accepted.wait()
     await server.close()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         with contextlib.suppress(ConnectionError):
             await writer.start_tls(trusting, server_hostname="127.0.0.1")
-            writer.write(Hello(Settings()).pack())
+            writer.write(Hello(ConnectionLimits()).pack())
             assert await reader.read() == b""
     assert server.connections == 0
     writer.transport.abort()

@@ -11,7 +11,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
-from rpcfw.middleware import Dedupe, DedupeKeys
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys
 from tests.calls.place import QUIET, Place, until
 
 PATIENCE_S = 20
@@ -82,8 +82,8 @@ async def test_whatever_a_handler_raises_ends_its_call_and_not_the_server(
     where: str, remembering: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     place = Place("tcp")
-    server = await place.serve(Leaving(), middleware=[Dedupe()] if remembering else [])
-    client = place.connect(server, middleware=[DedupeKeys()] if remembering else [], timeout_s=None)
+    server = await place.serve(Leaving(), middleware=[IdempotencyCache()] if remembering else [])
+    client = place.connect(server, middleware=[IdempotencyKeys()] if remembering else [], timeout_s=None)
     stub: Any = client.stub(Leaving)
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)  # of tasks that end so
     for what in RAISED:

@@ -136,7 +136,7 @@ async def test_another_protocol_serves_the_same_methods_through_the_dispatcher()
 
 async def test_what_does_not_fit_or_is_over_a_limit_is_refused() -> None:
     orders, seen = Orders(), Diary()
-    connection = rpcfw.Settings(max_metadata_bytes=100)
+    connection = rpcfw.ConnectionLimits(max_metadata_bytes=100)
     server, protocol = serve(
         orders, observers=[seen], limits=Limits(max_running=1, connection=connection, block_threshold_s=None)
     )
@@ -226,7 +226,7 @@ async def test_a_protocol_that_cannot_start_keeps_the_server_from_starting() -> 
 async def test_why_a_server_does_not_start_is_told_also_when_a_protocol_does_not_close(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("rpcfw.server._ENDING_S", 0.0)
+    monkeypatch.setattr("rpcfw.server.ENDING_S", 0.0)
 
     class Stuck(JsonLines):
         async def start(self, dispatcher: rpcfw.Dispatcher) -> None:

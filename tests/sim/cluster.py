@@ -115,7 +115,7 @@ class Caller:
         source: Any = self._source() if callable(self._source) else self._source
         options = ClusterOptions(
             heartbeat_s=HEARTBEAT_S,
-            misses=MISSES,
+            max_missed_heartbeats=MISSES,
             breaker=ConsecutiveFailures if self._rng.random() < 0.5 else None,
             on_event=self._on_event,
         )

@@ -1,7 +1,7 @@
 """A day of a small cluster: a client that calls now and then, three servers, heartbeats, and faults all day long.
 
 It asks what is left of it: when all faults are healed, there is as much of everything at the end of the day as there
-was after its first hour. `python -m tests.sim.day` plays a whole day and says what it took.
+was after its first hour. `make sim-day` plays a whole day and says what it took.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ STILL_S = 11.0
 """So long after a call its deadline has passed, and no heartbeat is on its way yet."""
 SETTLE_S = 300.0
 """After the last fault of a span: the slowest to notice one are servers, which ping a silent client every 60 s."""
+MOST_BLOCKS = 8_000
+"""By which memory may grow in a day: its faults take 5,000, and one block kept of each call would be 16,000."""
 LIFE = (ServerConnection, ClientConnection, Session, SimTask, SimLink, TcpSocket, Life)
 """What piles up where something is not let go."""
 
@@ -57,6 +59,7 @@ class Census:
         objects: alive, of each type of `LIFE`.
         all_objects: alive, of any type but the faults, which are kept for a report; Python keeps more or fewer of its
             own, so it is not compared.
+        blocks: of memory that Python has allocated, the faults' among them; compared within `MOST_BLOCKS`.
     """
 
     tasks: int
@@ -67,6 +70,7 @@ class Census:
     open_ends: int
     objects: dict[str, int]
     all_objects: int = dataclasses.field(compare=False)
+    blocks: int = dataclasses.field(compare=False)
 
 
 class Shop(Service):
@@ -123,6 +127,7 @@ class Day:
         await asyncio.sleep(elapsed_s - self._simulation.elapsed_s)
 
     def _count(self) -> None:
+        blocks = sys.getallocatedblocks()
         servers = self._servers.values()
         everything = gc.get_objects()
         types = Counter(map(type, everything))
@@ -135,6 +140,7 @@ class Day:
             open_ends=self._simulation.network.open_ends(),
             objects={kind.__name__: types[kind] for kind in LIFE},
             all_objects=len(everything) - types[Fault],
+            blocks=blocks,
         )
         self._simulation.record("census", SCENARIO, f"{census.tasks} tasks, {census.open_ends} open ends")
         self.counts.append(census)
@@ -195,6 +201,9 @@ async def scenario(simulation: Simulation, hours: int = HOURS) -> Day:
     await day.live(hours * HOUR_S)
     first, last = day.counts
     assert first == last, f"at the end there is not what there was after the first hour:\n{first}\n{last}"
+    assert last.blocks < first.blocks + MOST_BLOCKS, (
+        f"memory grew from {first.blocks:,} blocks to {last.blocks:,}"
+    )
     return day
 
 

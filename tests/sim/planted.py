@@ -80,11 +80,11 @@ async def replies_reach_their_own_calls(simulation: Simulation) -> None:
 def reply_delivered_twice() -> Iterator[None]:
     """Once a call is given up, its connection takes the next reply for that of its oldest call as well."""
     owing: weakref.WeakSet[ClientConnection] = weakref.WeakSet()
-    give_up, take = ClientConnection._give_up, ClientConnection._reply
+    before, take = ClientConnection.give_up, ClientConnection._reply
 
-    def _give_up(self: ClientConnection, stream: int, code: Code, error: Exception | None = None) -> None:
+    def give_up(self: ClientConnection, stream: int, code: Code, error: Exception | None = None) -> None:
         owing.add(self)
-        give_up(self, stream, code, error)
+        before(self, stream, code, error)
 
     def _reply(self: ClientConnection, flags: int, method: int, stream: int, *rest: Any) -> None:
         take(self, flags, method, stream, *rest)
@@ -92,7 +92,7 @@ def reply_delivered_twice() -> Iterator[None]:
             owing.discard(self)
             take(self, flags, method, min(self._pending), *rest)
 
-    with mock.patch.multiple(ClientConnection, _give_up=_give_up, _reply=_reply):
+    with mock.patch.multiple(ClientConnection, give_up=give_up, _reply=_reply):
         yield
 
 
@@ -139,15 +139,15 @@ async def no_handler_outlives_its_call(simulation: Simulation) -> None:
 @contextlib.contextmanager
 def lost_cancellation() -> Iterator[None]:
     """A call that is given up while five others are in progress is forgotten, and its server not told."""
-    give_up = ClientConnection._give_up
+    before = ClientConnection.give_up
 
-    def _give_up(self: ClientConnection, stream: int, code: Code, error: Exception | None = None) -> None:
+    def give_up(self: ClientConnection, stream: int, code: Code, error: Exception | None = None) -> None:
         if len(self._pending) > 5:
             del self._pending[stream]
         else:
-            give_up(self, stream, code, error)
+            before(self, stream, code, error)
 
-    with mock.patch.object(ClientConnection, "_give_up", _give_up):
+    with mock.patch.object(ClientConnection, "give_up", give_up):
         yield
 
 

@@ -41,7 +41,7 @@ def test_a_legacy_code_page_is_refused_with_its_line() -> None:
 
 
 def test_a_text_cut_off_within_a_character_is_refused() -> None:
-    with pytest.raises(TextError, match="not UTF-16, as it begins; save it as UTF-8"):
+    with pytest.raises(TextError, match="it begins like UTF-16, but is not valid; save it as UTF-8"):
         text_of("ab".encode("utf-16")[:-1])
 
 
@@ -57,7 +57,7 @@ def test_a_text_cut_off_within_a_character_is_refused() -> None:
         ("// all\n{}", "; leave out the comment$"),
         ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: 'a' is there twice; keep one of them$"),
         ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' is there twice"),
-        ("[" * 100_000, "too many values inside each other"),
+        ("[" * 100_000, "values are nested too deeply"),
     ],
 )
 def test_what_is_not_json_is_told_with_the_cause(text: str, problem: str) -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
+from collections.abc import Callable
 
 import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.observer import ObservedCall, RefusedRequest, Side
-from rpcfw.telemetry import AccessLog, JsonFormatter, Tracing
+from rpcfw.telemetry import AccessLog, JsonFormatter, PrometheusMetrics, Tracing
 from tests.calls.place import Place
 from tests.telemetry.conftest import Spans
 
@@ -25,6 +27,11 @@ class Payments:
 
     async def refuse(self, card: str) -> None:
         raise RpcError(Code.FAILED_PRECONDITION, f"{card} has expired")
+
+    async def wait(self, card: str) -> None:
+        logging.getLogger("shop").info("waiting")
+        await asyncio.sleep(0)
+        raise ValueError(card)
 
     async def broken(self) -> None:
         raise RpcError(Code.INTERNAL, "broken")
@@ -82,6 +89,45 @@ async def test_errors_and_slow_calls_are_logged_whatever_the_sampling(
         ("INTERNAL", "WARNING"),
         ("OK", "INFO"),
     ]
+
+
+@pytest.mark.parametrize("beside", [[], [PrometheusMetrics]], ids=["alone", "beside metrics"])
+async def test_a_failed_call_has_the_same_record_whatever_the_sampling(
+    place: Place, lines: pytest.LogCaptureFixture, beside: list[Callable[[], rpcfw.Observer]]
+) -> None:
+    found = []
+    for ratio in (1.0, 0.0):
+        lines.clear()
+        observers = [AccessLog(sample_ratio=ratio), *(make() for make in beside)]
+        payments = place.connect(await place.serve(Payments(), observers=observers)).stub(Payments)
+        for _ in range(2):
+            await payments.pay("")
+            for fail in (payments.refuse, payments.wait):
+                with pytest.raises(RpcError):
+                    await fail(SECRET)
+        await place.settle()
+        records = [record for record in told(lines) if record["rpc_status_code"] != "OK"]
+        waiting = [record["call_id"] for record in told(lines, "shop") if record["message"] == "waiting"]
+        assert waiting == [record["call_id"] for record in records if "wait" in str(record["rpc_method"])]
+        assert len({record["call_id"] for record in told(lines, "shop")}) == 4
+        assert all(0 < float(str(record["duration_ms"])) < 5000 for record in records)
+        for record in records:
+            for name in ("time", "message", "peer", "call_id", "duration_ms", "deadline_ms"):
+                assert record.pop(name)
+        found.append(records)
+    assert found[0] == found[1]
+    assert len(found[0]) == 4
+
+
+async def test_the_share_of_calls_that_succeed_is_logged(
+    place: Place, lines: pytest.LogCaptureFixture
+) -> None:
+    log = AccessLog(sample_ratio=0.25)
+    payments = place.connect(await place.serve(Payments(), observers=[log])).stub(Payments)
+    for _ in range(400):
+        await payments.pay("")
+    await place.settle()
+    assert 50 <= len(told(lines)) <= 150
 
 
 def test_what_strangers_write_stays_within_its_line(caplog: pytest.LogCaptureFixture) -> None:

@@ -13,9 +13,9 @@ from opentelemetry.sdk.metrics.export import HistogramDataPoint, InMemoryMetricR
 import rpcfw
 from rpcfw import ClusterOptions, Code, RpcError, ServiceError
 from rpcfw.observer import RefusedRequest
-from rpcfw.telemetry import OpenTelemetryMetrics, PrometheusMetrics
+from rpcfw.telemetry import OpenTelemetryMetrics, PrometheusMetrics, Tracing
 from tests.calls.place import Place, limits, until
-from tests.telemetry.conftest import Metrics
+from tests.telemetry.conftest import Metrics, Spans
 
 
 class SoldOut(ServiceError):
@@ -26,6 +26,7 @@ class SoldOut(ServiceError):
 class Orders:
     def __init__(self) -> None:
         self.begun, self.may_end = asyncio.Event(), asyncio.Event()
+        self.failures = 0
 
     async def get(self, order_id: int) -> str:
         return "x" * order_id
@@ -33,6 +34,13 @@ class Orders:
     @rpcfw.method(raises=[SoldOut])
     async def buy(self, sku: str) -> None:
         raise SoldOut(sku) if sku else ValueError("broken")
+
+    @rpcfw.idempotent
+    async def price(self) -> int:
+        if self.failures:
+            self.failures -= 1
+            raise RpcError(Code.UNAVAILABLE, "not now")
+        return 4
 
     async def wait(self) -> None:
         self.begun.set()
@@ -168,6 +176,7 @@ async def test_metrics_of_one_registry_count_each_call_once(place: Place, metric
     assert metrics.value("rpc_server_call_duration_seconds_count") == 1
 
 
+@pytest.mark.usefixtures("small_heap")
 async def test_a_client_of_several_nodes_tells_of_them_and_its_counters_never_fall(
     place: Place, metrics: Metrics
 ) -> None:
@@ -187,6 +196,7 @@ async def test_a_client_of_several_nodes_tells_of_them_and_its_counters_never_fa
     assert metrics.value("rpcfw_client_cluster_events_total", event="up") == 2
 
 
+@pytest.mark.usefixtures("small_heap")
 async def test_the_process_and_the_servers_limits_are_told(place: Place, metrics: Metrics) -> None:
     server = await place.serve(Orders(), observers=[metrics], limits=limits(max_running=7))
     await place.connect(server).stub(Orders).get(1)
@@ -252,3 +262,48 @@ async def test_what_is_counted_quickly_is_what_observers_are_told(place: Place, 
 
     assert seen(metrics) == seen(told)
     assert len(seen(told)) > 10
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize("traced", [None, 0, 0.5, 1])
+async def test_a_client_counts_each_call_once_whatever_becomes_of_it(
+    place: Place, metrics: Metrics, spans: Spans, traced: float | None
+) -> None:
+    tracing = [] if traced is None else [Tracing(spans.provider, sample_ratio=traced)]
+    service = Orders()
+    client = place.connect(await place.serve(service), observers=[metrics, *tracing])
+    orders = client.stub(Orders)
+    for _ in range(3):  # the first call of a method, and quicker ones
+        assert [await orders.get(size) for size in (3, 100_000)] == ["xxx", "x" * 100_000]
+        for sku in ("tea", ""):
+            with pytest.raises((SoldOut, RpcError)):
+                await orders.buy(sku)
+        service.failures = 1
+        assert await orders.price() == 4
+        with pytest.raises(RpcError, match="deadline"):
+            await rpcfw.with_options(orders, timeout_s=0.01).wait()
+        service.begun.clear()
+        given_up = asyncio.ensure_future(orders.wait())
+        await service.begun.wait()
+        assert metrics.value("rpcfw_client_calls_in_progress", rpc_method="shop.Orders/wait") == 1
+        given_up.cancel()
+        service.may_end.set()
+        assert [number async for number in orders.ticks(2)] == [0, 1]
+        service.may_end.clear()
+    orders.get(1).close()  # type: ignore[attr-defined]  # a call that is never made
+    await place.settle()
+    duration = "rpc_client_call_duration_seconds_count"
+    counted = {
+        (labels["rpc_method"].partition("/")[2], labels["error_type"]): metrics.value(duration, **labels)
+        for labels in metrics.labels(duration)
+    }
+    assert counted == {
+        ("get", ""): 6,
+        ("buy", "SoldOut"): 3,
+        ("buy", "UNKNOWN"): 3,
+        ("price", ""): 3,
+        ("wait", "DEADLINE_EXCEEDED"): 3,
+        ("wait", "CANCELLED"): 3,
+        ("ticks", ""): 3,
+    }
+    assert metrics.value("rpcfw_client_calls_in_progress") == 0

@@ -1,14 +1,16 @@
-"""Spans of calls: one tree over all hops, with every attempt in it, and next to nothing where nothing is sampled."""
+"""Spans of calls: one tree over all hops, with retries and hedges; next to nothing where nothing is sampled."""
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from opentelemetry import baggage, context, trace
+from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased, Sampler, TraceIdRatioBased
 from opentelemetry.trace import StatusCode
 
@@ -16,6 +18,7 @@ import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import Tracing, unsampled
+from rpcfw.testing.virtual_clock import VirtualClock
 from tests.calls.place import Place
 from tests.telemetry.conftest import Spans
 
@@ -47,6 +50,12 @@ class Hop:
     def in_thread(self) -> int:
         with trace.get_tracer("shop", tracer_provider=PROVIDERS[-1]).start_as_current_span("read the disk"):
             return 1
+
+    async def wait(self) -> None:
+        await asyncio.sleep(0)
+
+    async def hang(self) -> None:
+        await asyncio.Event().wait()
 
     async def missing(self) -> None:
         raise RpcError(Code.NOT_FOUND, "no such order")
@@ -92,17 +101,18 @@ async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
         for span, parent in zip(ended, parents, strict=True)
     )
     call, attempt = "shop.Hop/go", "shop.Hop/go attempt"
-    served = kinds.pop(("SERVER", call, "CLIENT", attempt))
+    served = kinds.pop(("SERVER", call, "CLIENT", attempt)) + kinds.pop(("SERVER", call, "CLIENT", call))
     assert served in (5, 6)  # whether a server saw the hedge that lost
     assert kinds == {
         ("CLIENT", call, "", ""): 1,
         ("CLIENT", call, "SERVER", call): 3,
-        ("CLIENT", attempt, "CLIENT", call): 6,  # one each, the retry and the hedge
+        ("CLIENT", attempt, "CLIENT", call): 2,  # the retry and the hedge
     }
-    assert (
-        sorted(span.attributes["rpcfw.attempt"] for span in ended if span.name == attempt)
-        == [1] * 4 + [2] * 2
-    )
+    assert [span.attributes["rpcfw.attempt"] for span in ended if span.name == attempt] == [2, 2]
+    failed = [
+        dict(event.attributes) for span in ended for event in span.events if event.name == "attempt failed"
+    ]
+    assert {"rpcfw.attempt": 1, "rpc.status_code": "UNAVAILABLE"}.items() <= failed[0].items()
 
 
 async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Place, spans: Spans) -> None:
@@ -111,9 +121,9 @@ async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Pla
     with pytest.raises(RpcError):
         await client.stub(Hop).broken()
     await place.settle()
-    server, attempt, call = spans.ended()
+    server, call = spans.ended()
     about = {"rpc.system.name": "rpcfw", "rpc.method": "shop.Hop/broken", "rpc.status_code": "UNKNOWN"}
-    for span in (server, attempt, call):
+    for span in (server, call):
         assert about.items() <= dict(span.attributes or {}).items()
         assert (span.attributes or {})["error.type"] == "UNKNOWN"
         assert span.status.status_code is StatusCode.ERROR
@@ -121,7 +131,47 @@ async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Pla
     assert server.instrumentation_scope is not None
     assert server.instrumentation_scope.schema_url == "https://opentelemetry.io/schemas/1.45.0"
     assert [event.name for event in server.events] == ["exception"]
-    assert not attempt.events
+    assert [event.name for event in call.events] == ["attempt failed"]
+
+
+async def test_the_spans_of_calls_are_the_same_beside_an_observer_that_is_told_of_each_attempt(
+    virtual_clock: VirtualClock,
+) -> None:
+    place = Place("mem")
+
+    async def outcomes(*others: rpcfw.Observer) -> list[dict[str, Any]]:
+        spans, hop = Spans(resource=Resource({})), Hop()  # the default resource starts threads
+        traced = Traced(place, spans)
+        traced.observers += others
+        stub = place.connect(await traced.serve(hop), observers=traced.observers).stub(Hop)
+        for failures in (0, 0, 1, 3):
+            hop.failures = failures
+            await asyncio.gather(stub.go(), return_exceptions=True)
+        hop.failures = 0
+        for name in ("missing", "broken"):
+            with pytest.raises(RpcError):
+                await getattr(stub, name)()
+        with pytest.raises(RpcError, match="deadline"):
+            await rpcfw.with_options(stub, timeout_s=0.01).hang()
+        await place.settle()
+        known = {span.context.span_id: span.name for span in spans.ended()}
+        return [
+            {
+                "name": (span.kind.name, span.name, known[span.parent.span_id] if span.parent else ""),
+                "about": sorted(name for name in span.attributes or {} if "peer" not in name),
+                "peer": "network.peer.address" in (span.attributes or {}),
+                "status": (span.status.status_code, (span.attributes or {})["rpc.status_code"]),
+                "events": [
+                    (event.name, (event.attributes or {}).get("rpc.status_code")) for event in span.events
+                ],
+            }
+            for span in sorted(spans.ended(), key=lambda span: span.start_time or 0)
+        ]
+
+    alone = await outcomes()
+    assert alone == await outcomes(rpcfw.Observer())
+    assert len(alone) == 20
+    await place.close()
 
 
 async def test_a_callers_mistake_is_an_error_of_its_spans_alone(place: Place, spans: Spans) -> None:
@@ -130,7 +180,7 @@ async def test_a_callers_mistake_is_an_error_of_its_spans_alone(place: Place, sp
     with pytest.raises(RpcError):
         await client.stub(Hop).missing()
     await place.settle()
-    server, attempt, call = spans.ended()
+    server, call = spans.ended()
     assert server.status.status_code is StatusCode.UNSET
     assert "error.type" not in (server.attributes or {})
     assert (server.attributes or {})["rpc.status_code"] == "NOT_FOUND"
@@ -148,9 +198,8 @@ async def test_spans_of_a_handler_are_below_that_of_its_call_also_in_a_thread(
     assert spans.tree() == [
         "INTERNAL a request",
         "  CLIENT shop.Hop/in_thread",
-        "    CLIENT shop.Hop/in_thread attempt",
-        "      SERVER shop.Hop/in_thread",
-        "        INTERNAL read the disk",
+        "    SERVER shop.Hop/in_thread",
+        "      INTERNAL read the disk",
     ]
 
 
@@ -161,7 +210,7 @@ async def test_the_span_of_a_stream_lasts_until_its_end(place: Place, spans: Spa
     assert not [span for span in spans.ended() if span.kind is trace.SpanKind.CLIENT]
     assert [number async for number in reading] == [1, 2]
     await place.settle()
-    assert [(span.attributes or {}).get("rpcfw.items_received") for span in spans.ended()] == [0, 3, 3]
+    assert [(span.attributes or {}).get("rpcfw.items_received") for span in spans.ended()] == [0, 3]
 
 
 @pytest.mark.parametrize("others", [[], [rpcfw.Observer()]], ids=["alone", "beside others"])
@@ -226,7 +275,43 @@ async def test_the_share_of_the_usual_sampler_holds_and_a_sampled_call_is_so_on_
     await place.settle()
     traces = Counter(span.context.trace_id for span in spans.ended())
     assert 50 <= len(traces) <= 150
-    assert set(traces.values()) == {6}
+    assert set(traces.values()) == {4}
+
+
+async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and_fail(
+    place: Place, spans: Spans
+) -> None:
+    stub = place.connect(await Traced(place, spans).serve(Hop())).stub(Hop)
+    known = [f"00-{7:032x}-{number:016x}-{number % 2:02x}" for number in range(1, 5)]
+    for name in ("go", "wait", "missing", "go"):
+        for told in known:
+            await asyncio.gather(
+                getattr(rpcfw.with_options(stub, metadata={"traceparent": told}), name)(),
+                return_exceptions=True,
+            )
+    await place.settle()
+    found = Counter(
+        (span.name, span.parent.span_id, span.attributes["rpc.status_code"]) for span in spans.ended()
+    )
+    assert found == {
+        (f"shop.Hop/{name}", parent, code): times
+        for parent in (1, 3)
+        for name, code, times in (("go", "OK", 2), ("wait", "OK", 1), ("missing", "NOT_FOUND", 1))
+    }
+
+
+async def test_a_stub_that_skips_calls_in_advance_samples_the_share_it_is_given(place: Place) -> None:
+    spans = Spans()
+    tracing = Tracing(spans.provider, sample_ratio=0.2)
+    server = await place.serve(Hop())
+    stub = place.connect(server, observers=[tracing]).stub(Hop)
+    for _ in range(1000):
+        await stub.go()
+    assert 120 <= len(spans.ended()) <= 280  # six standard deviations
+    with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 8, True, trace.TraceFlags(1)))):
+        for _ in range(10):
+            await stub.go()
+    assert sum(span.context.trace_id == 7 for span in spans.ended()) == 10
 
 
 async def test_without_an_sdk_the_callers_trace_is_passed_on(place: Place) -> None:
@@ -251,14 +336,26 @@ def test_the_current_context_is_that_of_opentelemetry_also_where_it_is_no_contex
 
     contextvars.Context().run(go_in_and_out)
     assert unsampled.current_context is not unsampled.get_current
-    for name in ("attach", "get_current"):
-        monkeypatch.setattr(unsampled, name, lambda *given: given)
-    assert contextvars.Context().run(unsampled._reader_and_writer) == (
-        unsampled.get_current,
-        unsampled.attach,
-    )
+    monkeypatch.setattr(unsampled, "attach", lambda *given: given)
+    assert contextvars.Context().run(unsampled._find_variable) is None
 
 
 def test_a_share_of_traces_is_from_0_to_1() -> None:
     with pytest.raises(ValueError, match="sample_ratio=2 must be from 0"):
         Tracing(sample_ratio=2)
+
+
+async def test_a_subclass_sees_the_calls_of_a_client() -> None:
+    class Listed(Tracing):
+        paths: ClassVar[list[str]] = []
+
+        def begin(self, seen: rpcfw.ObservedCall) -> Any:
+            self.paths.append(seen.call.method.path)
+            return super().begin(seen)
+
+    async with (
+        rpcfw.serve(Hop(), listen="tcp://127.0.0.1:0") as server,
+        rpcfw.connect(server.endpoint, observers=[Listed()]) as client,
+    ):
+        await client.stub(Hop).go()
+    assert set(Listed.paths) == {"shop.Hop/go"}

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from rpcfw.testing.simulation import Simulation
+from tests.seed import SEED
 from tests.sim import day
-from tests.testing.world import SEED
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(2))
 def test_after_hours_of_faults_there_is_no_more_of_anything_than_after_the_first(number: int) -> None:
     seed = SEED + number
-    print(f"replay with RPCFW_TEST_SEED={seed}")
+    print(f"replay with RPCFW_TEST_SEED={SEED}")
     simulation = Simulation(seed, keep_events=1000)
     lived = simulation.run(lambda simulation: day.scenario(simulation, hours=3))
     first, last = lived.counts

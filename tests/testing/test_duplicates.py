@@ -8,7 +8,7 @@ import json
 import pytest
 
 import rpcfw
-from rpcfw.middleware import Dedupe, DedupeKeys, Retry
+from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry
 from rpcfw.testing import Host, Schedule, Simulation, simulate
 
 
@@ -37,12 +37,14 @@ async def serve(host: Host) -> None:
 
 
 async def serve_once(host: Host) -> None:
-    async with rpcfw.serve(Account(host), listen="tcp://0.0.0.0:7000", middleware=[Dedupe()]) as server:
+    async with rpcfw.serve(
+        Account(host), listen="tcp://0.0.0.0:7000", middleware=[IdempotencyCache()]
+    ) as server:
         await server.wait_closed()
 
 
 async def deposit(simulation: Simulation, *, keys: bool = False) -> int:
-    middleware = [DedupeKeys(), Retry()] if keys else [Retry()]
+    middleware = [IdempotencyKeys(), Retry()] if keys else [Retry()]
     async with rpcfw.connect("tcp://bank:7000", middleware=middleware) as client:
         return await client.stub(Account).deposit(10)
 

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 import rpcfw
-from rpcfw.testing import Host, Simulation, Unsimulated, run, simulate, unguarded
+from rpcfw.testing import Host, RealIOError, Simulation, run, simulate, unguarded
 from rpcfw.testing.guard import CALLS
 
 SOMETHING = object()
@@ -55,7 +55,7 @@ def test_what_blocks_or_reaches_the_real_world_is_refused_by_name(number: int) -
     async def main() -> None:
         getattr(call.owner, call.name)(*ARGUMENTS.get(call.label, (SOMETHING,)))
 
-    with pytest.raises(Unsimulated, match=f"^{call.label} has no place in a simulation: "):
+    with pytest.raises(RealIOError, match=f"^{call.label} cannot be simulated: "):
         run(main)
 
 
@@ -86,7 +86,7 @@ def test_what_users_write_is_refused_on_the_loop_and_in_functions_it_runs_in_lin
         await asyncio.to_thread(act)
 
     for main in (on_the_loop, in_line):
-        with pytest.raises(Unsimulated, match=f"^{name} has no place"):
+        with pytest.raises(RealIOError, match=f"^{name} cannot be simulated"):
             run(main)
 
 
@@ -130,7 +130,7 @@ def test_the_replaced_functions_are_put_back_and_are_their_own_meanwhile_in_othe
         begin.set()
         with unguarded():
             thread.join()
-        with pytest.raises(Unsimulated):
+        with pytest.raises(RealIOError):
             doze(1)
 
     run(main)
@@ -144,7 +144,7 @@ def test_code_that_has_to_may_reach_the_real_world() -> None:
     async def main() -> None:
         with unguarded():
             assert say("7") == "7\n"
-        with pytest.raises(Unsimulated):
+        with pytest.raises(RealIOError):
             say("8")
 
     run(main)

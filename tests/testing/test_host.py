@@ -341,7 +341,7 @@ async def test_a_simulation_cannot_be_played_from_a_coroutine() -> None:
     async def scenario(simulation: Simulation) -> None:
         raise AssertionError("it is not played")
 
-    with pytest.raises(RuntimeError, match="play it from plain code"):
+    with pytest.raises(RuntimeError, match="run it from synchronous code"):
         simulate(scenario)
 
 

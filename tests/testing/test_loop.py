@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import threading
 import weakref
 from collections import deque
@@ -12,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from rpcfw.testing import SimLoop, Stuck, Unsimulated, run, unguarded
+from rpcfw.testing import DeadlockError, RealIOError, SimLoop, run, unguarded
 from rpcfw.testing.clock import START_S
 from rpcfw.testing.timers import SimTimer, Timers
 
@@ -257,7 +258,7 @@ def test_another_thread_may_not_call_into_the_loop_but_its_own_may() -> None:
         def elsewhere() -> None:
             try:
                 loop.call_soon_threadsafe(called.append, "from elsewhere")
-            except Unsimulated as error:
+            except RealIOError as error:
                 refused.append(str(error))
 
         thread = threading.Thread(target=elsewhere)
@@ -338,8 +339,9 @@ def test_cleaning_up_that_never_ends_is_told() -> None:
         sim_loop().left = asyncio.create_task(stubborn(), name="stubborn")  # type: ignore[attr-defined]
         await asyncio.sleep(1)
 
-    with pytest.raises(Stuck, match=r"3600 s has passed.*\n.*stubborn"):
+    with pytest.raises(DeadlockError, match=r"3600 s has passed.*\n.*stubborn"):
         run(main)
+    gc.collect()  # what asyncio logs of the task that is left belongs to this test
 
 
 # ---------------------------------------------------------------------------------------------- hangs
@@ -355,7 +357,7 @@ def test_a_loop_that_waits_for_nothing_names_its_tasks_and_what_they_wait_for() 
         await asyncio.sleep(12.5)
         await consumer
 
-    with pytest.raises(Stuck) as caught:
+    with pytest.raises(DeadlockError) as caught:
         run(main, seed=7)
     first, scenario, consumer = str(caught.value).split("\n")
     assert "12.5 s after the start, seed 7" in first
@@ -367,7 +369,7 @@ def test_a_loop_that_waits_for_nothing_names_its_tasks_and_what_they_wait_for() 
 
 
 def test_a_timer_at_infinity_is_nothing_to_wait_for() -> None:
-    with pytest.raises(Stuck, match="nothing will ever happen"):
+    with pytest.raises(DeadlockError, match="nothing will ever happen"):
         run(lambda: asyncio.sleep(float("inf")))
 
 
@@ -377,7 +379,7 @@ def test_a_busy_wait_at_one_instant_is_told() -> None:
         while True:
             await asyncio.sleep(0)
 
-    with pytest.raises(Stuck, match=r"waits busily(.|\n)*Task-1"):
+    with pytest.raises(DeadlockError, match=r"is in a busy wait(.|\n)*Task-1"):
         run(main)
 
 
@@ -387,7 +389,7 @@ def test_a_timer_that_is_always_due_at_once_is_a_busy_wait() -> None:
         while True:
             await asyncio.sleep(1e-18)  # no float tells this from now
 
-    with pytest.raises(Stuck, match="waits busily"):
+    with pytest.raises(DeadlockError, match="is in a busy wait"):
         run(main)
 
 
@@ -417,5 +419,5 @@ def test_the_limit_of_time_ends_a_run() -> None:
         while True:
             await asyncio.sleep(7)
 
-    with pytest.raises(Stuck, match=r"limit of 100 s has passed \(98 s after"):
+    with pytest.raises(DeadlockError, match=r"limit of 100 s has passed \(98 s after"):
         run(main, limit_s=100)

@@ -17,7 +17,8 @@ from rpcfw.testing.medium import NetHost
 from rpcfw.testing.network import Network
 from rpcfw.testing.tcp import RECEIVE_BUFFER_BYTES, SEND_BUFFER_BYTES
 from rpcfw.testing.trace import LOST, RECEIVE, SEND
-from tests.testing.world import SEED, World, simulate
+from tests.seed import SEED
+from tests.testing.world import World, simulate
 
 
 class Listening(asyncio.Protocol):

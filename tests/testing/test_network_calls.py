@@ -19,13 +19,14 @@ from rpcfw.testing.trace import LOST
 from rpcfw.transport import TcpTransport
 from tests.calls.contract import KINDS, SUCCESS, Contract, Service, Step, call
 from tests.calls.place import assert_idle, assert_unused
-from tests.testing.world import SEED, World, simulate
+from tests.seed import SEED
+from tests.testing.world import World, simulate
 from tests.transport import test_contract as transports
 from tests.transport.recorder import Meeting
 
 ROUGH = Conditions(Latency(0.01, 0.5), loss=0.05, segment_bytes=1_000)
 """Every connection loses and delays something."""
-QUIET = Limits(block_threshold_s=None, spin_turns=0)
+QUIET = Limits(block_threshold_s=None, busy_poll_turns=0)
 KEEPALIVE_S, KEEPALIVE_TIMEOUT_S = 15.0, 5.0
 PROMISES = [
     promise for name, promise in vars(transports).items() if name.startswith("test_") and callable(promise)
@@ -71,7 +72,7 @@ class Cluster:
 
         async def connect() -> None:
             options = ConnectionOptions(
-                keepalive_s=KEEPALIVE_S, keepalive_timeout_s=KEEPALIVE_TIMEOUT_S, spin_turns=0
+                keepalive_s=KEEPALIVE_S, keepalive_timeout_s=KEEPALIVE_TIMEOUT_S, busy_poll_turns=0
             )
             transports = {"tcp": TcpTransport(connect_timeout_s=30)}  # two lost SYNs take 3 s
             self.client = rpcfw.connect(

@@ -168,8 +168,8 @@ def test_a_skip_within_a_seed_skips_the_test(session: Session) -> None:
             "rpcfw_registry",
             "a test marked 'seeds' has to take the fixture 'simulation'",
         ),
-        ("@pytest.mark.seeds(0)", "simulation", "*plays nothing; write @pytest.mark.seeds(100)*"),
-        ("@pytest.mark.seeds()", "simulation", "*plays nothing; write @pytest.mark.seeds(100)*"),
+        ("@pytest.mark.seeds(0)", "simulation", "*runs nothing; write @pytest.mark.seeds(100)*"),
+        ("@pytest.mark.seeds()", "simulation", "*runs nothing; write @pytest.mark.seeds(100)*"),
         ("@pytest.mark.seeds(3)", "simulation, cluster", "*fixture 'cluster' takes 'simulation'*"),
     ],
 )
@@ -185,7 +185,7 @@ def test_a_mark_that_would_test_nothing_is_refused(
 def test_no_seeds_at_all_are_refused(session: Session) -> None:
     result = session(MANY, "--rpcfw-seeds", "0")
     assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*--rpcfw-seeds 0 plays nothing*"])
+    result.stderr.fnmatch_lines(["*--rpcfw-seeds 0 runs nothing*"])
 
 
 # ------------------------------------------------------------------------------------------------ fixtures

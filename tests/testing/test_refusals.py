@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rpcfw.testing import SimLoop, Unsimulated, run
+from rpcfw.testing import RealIOError, SimLoop, run
 from rpcfw.testing.refusals import REFUSED
 
 
@@ -17,7 +17,7 @@ def test_what_would_touch_the_real_world_is_refused_by_name(name: str) -> None:
         call: Any = getattr(asyncio.get_running_loop(), name)
         await call(1, 2)
 
-    with pytest.raises(Unsimulated, match=f"^{name} has no place in a simulation: "):
+    with pytest.raises(RealIOError, match=f"^{name} cannot be simulated: "):
         run(main)
 
 
@@ -36,7 +36,7 @@ def test_sockets_and_tls_are_refused(name: str, option: str) -> None:
             asyncio.Protocol, "orders", 7000, **{option: object()}
         )
 
-    with pytest.raises(Unsimulated, match=rf"^{name}\({option}="):
+    with pytest.raises(RealIOError, match=rf"^{name}\({option}="):
         run(main)
 
 
@@ -44,5 +44,5 @@ def test_a_loop_without_a_network_says_how_to_get_one() -> None:
     async def main() -> None:
         await asyncio.open_connection("orders", 7000)
 
-    with pytest.raises(Unsimulated, match=r"loop\.network"):
+    with pytest.raises(RealIOError, match=r"loop\.network"):
         run(main)

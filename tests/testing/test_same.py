@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from rpcfw.testing.seeds import Different, check_same
-from tests.testing.world import SEED
+from tests.seed import SEED
 
 SCENARIO = "tests.sim.contract:scenario"
 AT_ONCE = 20

@@ -83,7 +83,7 @@ def test_a_single_host_has_no_partitions() -> None:
     ("draw", "says"),
     [
         (lambda rng: random_schedule(rng, [], 10.0), "hosts=\\[\\]"),
-        (lambda rng: random_schedule(rng, ["a"], 10.0, kinds=["partition"]), "'partition'.*can befall"),
+        (lambda rng: random_schedule(rng, ["a"], 10.0, kinds=["partition"]), "'partition'.*can affect"),
         (lambda rng: random_schedule(rng, ["a"], 10.0, kinds=[cast("Kind", "flood")]), "'flood'"),
         (lambda rng: random_schedule(rng, ["a"], 0.0), "span_s=0.0"),
         (lambda rng: random_schedule(rng, ["a"], 10.0, mean_gap_s=0.0), "mean_gap_s=0.0"),

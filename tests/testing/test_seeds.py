@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from rpcfw.testing import seeds
-from rpcfw.testing.scenario import Outcome, Scenario, ScenarioError, find, in_words, many_runs, play
+from rpcfw.testing.scenario import Scenario, ScenarioError, SeedOutcome, find, in_words, many_runs, play
 from rpcfw.testing.seeds import Different, Sweep, check_same
 from rpcfw.testing.simulation import Simulation
 
@@ -75,7 +75,7 @@ def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Target:
     return lambda name: f"{path.name}:{name}"
 
 
-def by_seed(outcomes: list[Outcome]) -> dict[int, Outcome]:
+def by_seed(outcomes: list[SeedOutcome]) -> dict[int, SeedOutcome]:
     return {outcome.seed: outcome for outcome in outcomes}
 
 
@@ -209,8 +209,8 @@ def test_failing_seeds_are_told_and_what_scenarios_print_is_not(
 def test_a_process_that_dies_is_the_outcome_of_its_seed_and_the_others_are_played(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("dies"), range(6), jobs=2)))
     assert {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error} == {
-        1: "the process that played it died: killed by SIGKILL",
-        2: "the process that played it died: exit code 7",
+        1: "its process died: killed by SIGKILL",
+        2: "its process died: exit code 7",
     }
     assert sorted(outcomes) == list(range(6))
 
@@ -248,7 +248,7 @@ def test_a_sweep_without_a_scenario_or_a_process_is_refused(target: Target) -> N
     with pytest.raises(ScenarioError, match="has no 'nothing'"):
         list(Sweep(target("nothing"), range(3)))
     assert multiprocessing.active_children() == []
-    with pytest.raises(ValueError, match="jobs=0 plays nothing"):
+    with pytest.raises(ValueError, match="jobs=0 runs nothing"):
         Sweep(target("passes"), range(3), jobs=0)
 
 
@@ -282,7 +282,7 @@ def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_diff
 
 
 def test_a_run_that_depends_on_the_ones_before_is_told(target: Target) -> None:
-    with pytest.raises(Different, match="state of the process outlives a run"):
+    with pytest.raises(Different, match="state that one run leaves"):
         check_same(target("counts"), 0, 1)
 
 

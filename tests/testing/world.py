@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -13,8 +12,8 @@ from rpcfw.testing.conditions import Conditions
 from rpcfw.testing.loop import SimLoop
 from rpcfw.testing.network import Network
 from rpcfw.testing.trace import Trace
+from tests.seed import SEED
 
-SEED = int(os.environ.get("RPCFW_TEST_SEED", random.SystemRandom().randrange(1 << 32)))
 STEADY = Conditions(latency_s=0.01)
 
 

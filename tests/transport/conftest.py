@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,15 +12,14 @@ import trustme
 
 from rpcfw.endpoint import Endpoint
 from rpcfw.transport import MemoryTransport, TcpTransport, TlsConfig, TlsTransport, Transport, UnixTransport
+from tests.seed import seeded_rng
 from tests.transport.issue import write_certificate
 from tests.transport.recorder import Meet, Meeting
 
 
 @pytest.fixture
 def rng() -> random.Random:
-    seed = int(os.environ.get("RPCFW_TEST_SEED", random.SystemRandom().randrange(1 << 32)))
-    print(f"replay with RPCFW_TEST_SEED={seed}")
-    return random.Random(seed)
+    return seeded_rng()
 
 
 @pytest.fixture(scope="session")

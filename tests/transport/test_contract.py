@@ -250,7 +250,7 @@ async def test_a_refused_connect_says_where_and_what_to_check(meeting: Meeting) 
     assert error.message.startswith(f"cannot connect to {endpoint.address}: ")
     assert isinstance(error.__cause__, OSError)
     assert "; " in error.message
-    assert error.details == {"endpoint": endpoint.address}
+    assert error.details == {"endpoint": endpoint.address, "errno": error.__cause__.errno}
 
 
 async def test_listening_on_a_used_address_says_so(meeting: Meeting) -> None:

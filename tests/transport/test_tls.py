@@ -116,13 +116,16 @@ async def test_a_client_refuses_a_server_of_another_authority(
     endpoint = await meeting.listen()
     other = write_certificate(trustme.CA(), tmp_path, "other")
     with pytest.raises(
-        RpcError, match=r"certificate was refused: .*; say with TlsConfig\(ca=\.\.\.\) which"
+        RpcError,
+        match=r"certificate was refused: .*; give the root certificate that signed it with TlsConfig",
     ) as caught:
         await TlsTransport(trusting(other)).connect(endpoint, Recorder)
     assert caught.value.code is Code.UNAVAILABLE
-    with pytest.raises(RpcError, match=r"say with TlsConfig\(ca=\.\.\.\) which root"):
+    with pytest.raises(RpcError, match=r"give the root certificate that signed it with TlsConfig"):
         await TlsTransport(TlsConfig()).connect(endpoint, Recorder)  # the system's roots
-    with pytest.raises(RpcError, match=r"with ca= in its URL .*; where a registry gives .* TlsTransport\("):
+    with pytest.raises(
+        RpcError, match=r"with ca= in its URL; if the address comes from a registry.* TlsTransport\("
+    ):
         await TlsTransport().connect(endpoint, Recorder)
 
 
@@ -375,7 +378,7 @@ async def test_settings_that_cannot_be_meant_are_refused() -> None:
         TlsConfig(key=Path("k.pem"))
     with pytest.raises(TypeError, match=r"ca=b'ca\.pem' is not the path of a file"):
         TlsConfig(ca=b"ca.pem")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="say with ca= who signs them"):
+    with pytest.raises(ValueError, match="give the root that signs them with ca="):
         TlsConfig(require_client_certificate=True)
     with pytest.raises(ValueError, match=r"tls://h:1: verify_client='maybe' must be 1 or 0"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?verify_client=maybe"))

@@ -95,7 +95,7 @@ async def test_the_permissions_of_the_file_can_be_chosen(meet: Meet, path: Path)
     assert not exists(path)
 
 
-async def test_a_missing_folder_is_named_with_the_mend(tmp_path: Path) -> None:
+async def test_a_missing_folder_is_named_with_the_fix(tmp_path: Path) -> None:
     endpoint = Endpoint.parse(f"unix://{tmp_path}/missing/shop.sock")
     with pytest.raises(OSError, match="no such file or directory; the folder does not exist: create it"):
         await UnixTransport().listen(endpoint, Recorder)

@@ -14,8 +14,8 @@ from rpcfw.call import Handler, Middleware
 from rpcfw.connection.client import ClientConnection
 from rpcfw.connection.resources import Resources
 from rpcfw.stub import make_stub
-from rpcfw.wire.handshake import Settings
-from rpcfw.wire.reader import Budget
+from rpcfw.wire.budget import Budget
+from rpcfw.wire.handshake import ConnectionLimits
 from tests.wire.links import FakeLink, join, split, turn
 
 S = TypeVar("S")
@@ -31,12 +31,18 @@ class Ends:
     """
 
     def __init__(
-        self, server: rpcfw.Server, settings: Settings | None = None, *, timeout_s: float | None = None
+        self,
+        server: rpcfw.Server,
+        settings: ConnectionLimits | None = None,
+        *,
+        timeout_s: float | None = None,
     ) -> None:
         self.server = server
         self.timeout_s = timeout_s
         self.budget = Budget(1 << 30)
-        self.client = ClientConnection("fake", Resources(self.budget), settings or Settings(), lambda: None)
+        self.client = ClientConnection(
+            "fake", Resources(self.budget), settings or ConnectionLimits(), lambda: None
+        )
         self.near, self.far = join(self.client.session, server._connections.accept())
         self._writes: list[tuple[str, bytes]] = []
         self._keep(self.near, CLIENT)

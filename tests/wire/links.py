@@ -1,6 +1,6 @@
 """Links without a network: what is written is kept, what arrives is put there by hand or by the other end.
 
-Two ends are joined by `join`; the tests of the wire, the outbox and the fuzzer all stand on this one fake. After h11's
+Two ends are joined by `join`. The tests of frames, of their writer and the fuzzer stand on this one fake. After h11's
 tests, which join two connections through lists.
 """
 

@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import rpcfw
-from rpcfw.wire.handshake import Settings
+from rpcfw.wire.handshake import ConnectionLimits
 from tests.calls.virtual import VirtualLoop
 from tests.wire.ends import Ends, serve
 from tests.wire.links import split, turn
 from tests.wire.recordings import Said
 from tests.wire.shop import Order, Orders, OutOfStock
 
-SMALL = Settings(max_frame_bytes=16_384, max_message_bytes=50_000, window_bytes=300)
+SMALL = ConnectionLimits(max_frame_bytes=16_384, max_message_bytes=50_000, window_bytes=300)
 Scene = Callable[[Ends, Orders], Awaitable[Any]]
 
 
@@ -106,7 +106,7 @@ def play(name: str) -> list[Said]:
 
 
 async def _play(name: str) -> list[Said]:
-    settings = Settings() if name in ("unary", "options", "errors") else SMALL
+    settings = ConnectionLimits() if name in ("unary", "options", "errors") else SMALL
     limits = rpcfw.Limits(block_threshold_s=None, keepalive_s=None, connection=settings)
     server = serve(Orders(), limits=limits)
     server.instance = "0123456789abcdef"  # drawn by chance otherwise

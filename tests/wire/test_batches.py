@@ -9,10 +9,10 @@ import msgpack
 import pytest
 
 from rpcfw.codec import plan_of_items
-from rpcfw.connection.outbox import Outbox
+from rpcfw.connection.frame_writer import FrameWriter
 from rpcfw.connection.streams import ItemSender
 from rpcfw.wire.frames import ITEMS
-from rpcfw.wire.handshake import Settings
+from rpcfw.wire.handshake import ConnectionLimits
 from tests.wire.links import FakeLink, parse, split, turn
 
 
@@ -22,7 +22,9 @@ class Silent(asyncio.BufferedProtocol):
 
 def sender(link: FakeLink, window_bytes: int = 1 << 30) -> ItemSender:
     loop = asyncio.get_running_loop()
-    return ItemSender(loop, Outbox(loop, link, Settings(window_bytes=window_bytes)), plan_of_items(bytes), 1)
+    return ItemSender(
+        loop, FrameWriter(loop, link, ConnectionLimits(window_bytes=window_bytes)), plan_of_items(bytes), 1
+    )
 
 
 async def items(count: int, size: int) -> AsyncIterator[bytes]:

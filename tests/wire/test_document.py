@@ -15,7 +15,7 @@ import pytest
 from rpcfw.errors import Code
 from rpcfw.wire import frames
 from rpcfw.wire.frames import FRAME_NAMES
-from rpcfw.wire.handshake import MAX_SIZE, MIN_FRAME_BYTES, Settings
+from rpcfw.wire.handshake import MAX_SIZE, MIN_FRAME_BYTES, ConnectionLimits
 from tests.codec import samples
 from tests.codec.samples import EXACT
 from tests.wire.recordings import FLAGS, FOLDER
@@ -101,7 +101,10 @@ def test_every_flag_is_listed_with_its_bit() -> None:
 def test_every_setting_is_listed_with_its_default() -> None:
     rows = table("| entry | type | default in rpcfw | what the sender of this HELLO accepts |")
     listed = {row[0].strip("`"): row[2] for row in rows}
-    settings = {field.name: f"{getattr(Settings(), field.name):,}" for field in dataclasses.fields(Settings)}
+    settings = {
+        field.name: f"{getattr(ConnectionLimits(), field.name):,}"
+        for field in dataclasses.fields(ConnectionLimits)
+    }
     assert listed == {"version": str(frames.VERSION), **settings, "services": ""}
     assert f"at least {MIN_FRAME_BYTES:,}" in rows[1][1]
     assert MAX_SIZE == (1 << 31) - 1

@@ -13,6 +13,7 @@ import msgpack
 import pytest
 
 from rpcfw.wire import large
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import (
     CHUNK,
     CREDIT,
@@ -30,9 +31,9 @@ from rpcfw.wire.frames import (
     Frame,
     frame,
 )
-from rpcfw.wire.handshake import Hello, Settings
+from rpcfw.wire.handshake import ConnectionLimits, Hello
 from rpcfw.wire.large import LargeBody, binary_start
-from rpcfw.wire.reader import SCRATCH_BYTES, Budget, FrameReader
+from rpcfw.wire.reader import SCRATCH_BYTES, FrameReader
 
 MB = 1_000_000
 LIMIT = 262_144
@@ -50,7 +51,7 @@ def made(
         max_hello_bytes=max_hello_bytes,
     )
     reader.parts = parts
-    assert len(reader.feed(Hello(Settings()).pack())) == 1
+    assert len(reader.feed(Hello(ConnectionLimits()).pack())) == 1
     return reader
 
 
@@ -447,12 +448,13 @@ def test_a_message_for_which_the_system_has_no_memory_is_read_past(monkeypatch: 
         ]
     ((_, flags, _, stream, _, body),) = frames
     assert (flags, stream, body) == (END | UNKEPT, 1, UNALLOCATED)
-    assert (budget.used, reader._early) == (0, 0)
+    assert (budget.used, reader._early.taken) == (0, 0)
     (kept,) = (one for part in message(REPLY, END, 2, msgpack.packb(bytes(MB))) for one in reader.feed(part))
     assert len(kept[5]) == MB
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_heap")
 def test_a_body_that_the_collector_frees_half_filled_complains_of_nothing() -> None:
     complaints: list[object] = []
     usual, sys.unraisablehook = sys.unraisablehook, lambda found: complaints.append(found.exc_value)

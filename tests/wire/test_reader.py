@@ -7,11 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import CHUNK, CREDIT, END, HEADER, ITEMS, PING, REPLY, REQUEST, RESET, UNKEPT, frame
-from rpcfw.wire.handshake import Hello, Settings
-from rpcfw.wire.reader import SCRATCH_BYTES, Budget, FrameReader
+from rpcfw.wire.handshake import ConnectionLimits, Hello
+from rpcfw.wire.reader import SCRATCH_BYTES, FrameReader
 
-GREETING = Hello(Settings()).pack()
+GREETING = Hello(ConnectionLimits()).pack()
 LIMIT = 50_000
 
 
@@ -122,6 +123,17 @@ def test_chunks_are_read_into_the_buffer_of_their_message() -> None:
     assert isinstance(body, memoryview)
     assert body.obj is target.obj, "copied"
     assert body == first + second
+
+
+def test_after_many_large_messages_only_the_beginning_of_the_next_is_read_by_itself() -> None:
+    reader, large = made(), chunk(1, 2 * LIMIT, bytes(LIMIT)) + last(1, bytes(LIMIT))
+    sizes = []
+    for _ in range(30):
+        sizes.append(len(reader.target()))
+        reader.feed(large)
+    assert sizes[0] == SCRATCH_BYTES > sizes[-1]
+    reader.feed(frame(PING, 0, 0, 0, 0))
+    assert len(reader.target()) == SCRATCH_BYTES
 
 
 def test_bodies_stay_as_they_are_when_more_arrives() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import re
 from collections.abc import Iterator
 
@@ -12,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw.errors import Code, ProtocolError, RpcError
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import (
     CHUNK,
     CREDIT,
@@ -37,8 +37,9 @@ from rpcfw.wire.frames import (
     unpack_error,
     with_metadata,
 )
-from rpcfw.wire.handshake import Hello, Settings
-from rpcfw.wire.reader import SCRATCH_BYTES, Budget, FrameReader
+from rpcfw.wire.handshake import ConnectionLimits, Hello
+from rpcfw.wire.reader import SCRATCH_BYTES, FrameReader
+from tests.seed import seeded_rng
 from tests.wire.ends import CLIENT, SERVER
 from tests.wire.links import parse, split
 from tests.wire.recordings import bytes_of, load, names, read, render
@@ -74,8 +75,8 @@ FRAMES: list[tuple[Frame, str]] = [
 ]
 
 
-def reader(settings: Settings | None = None, budget: Budget | None = None) -> FrameReader:
-    settings = settings or Settings()
+def reader(settings: ConnectionLimits | None = None, budget: Budget | None = None) -> FrameReader:
+    settings = settings or ConnectionLimits()
     return FrameReader(
         memoryview(bytearray(SCRATCH_BYTES)),
         max_frame_bytes=settings.max_frame_bytes,
@@ -148,8 +149,8 @@ def test_recordings_are_read_as_they_were_written() -> None:
 
 def test_the_greetings_are_encoded_and_decoded_as_recorded() -> None:
     (_, asked), (_, answered) = load("unary")[:2]
-    assert Hello(Settings()).pack() == asked
-    assert Hello.unpack(asked[HEADER_BYTES:]) == Hello(Settings(), {})
+    assert Hello(ConnectionLimits()).pack() == asked
+    assert Hello.unpack(asked[HEADER_BYTES:]) == Hello(ConnectionLimits(), {})
     kind, *_, magic, body = parse(answered)
     hello = Hello.unpack(body)
     assert (kind, magic) == (HELLO, MAGIC)
@@ -231,7 +232,7 @@ def test_a_mutated_stream_gives_frames_or_a_named_violation_and_keeps_no_memory(
                 )
         if not stream:
             break
-    settings, budget = Settings(max_message_bytes=60_000), Budget(200_000)
+    settings, budget = ConnectionLimits(max_message_bytes=60_000), Budget(200_000)
     read_by = reader(settings, budget)
     frames = read_by.feed(bytes(stream))
     assert read_by.error is None or (isinstance(read_by.error, ProtocolError) and str(read_by.error))
@@ -242,9 +243,7 @@ def test_a_mutated_stream_gives_frames_or_a_named_violation_and_keeps_no_memory(
 
 
 def test_random_bytes_are_no_greeting() -> None:
-    seed = random.SystemRandom().randrange(1 << 32)
-    print(f"seed {seed}")
-    rng = random.Random(seed)
+    rng = seeded_rng()
     for _ in range(2000):
         data = rng.randbytes(rng.randrange(16, 200))
         read_by = reader()

@@ -21,6 +21,7 @@ from rpcfw.connection.resources import Resources
 from rpcfw.connection.streams import ItemReceiver
 from rpcfw.errors import Origin
 from rpcfw.stub import make_stub
+from rpcfw.wire.budget import Budget
 from rpcfw.wire.frames import (
     CHUNK,
     CREDIT,
@@ -43,19 +44,18 @@ from rpcfw.wire.frames import (
     unpack_error,
     with_metadata,
 )
-from rpcfw.wire.handshake import Hello, Settings
-from rpcfw.wire.reader import Budget
+from rpcfw.wire.handshake import ConnectionLimits, Hello
 from tests.wire.ends import QUIET, serve
 from tests.wire.links import FakeLink, parse, split, turn
 from tests.wire.shop import Order, Orders
 
-GREETING = Hello(Settings()).pack()
+GREETING = Hello(ConnectionLimits()).pack()
 GET, PLACE, WATCH, TOTAL, SCAN, WAIT = 1, 2, 4, 5, 7, 8
 ARGUMENTS = msgpack.packb({"order_id": 7})
 SMALL = rpcfw.Limits(
     block_threshold_s=None,
     max_memory_bytes=1000,
-    connection=Settings(window_bytes=200, max_metadata_bytes=50),
+    connection=ConnectionLimits(window_bytes=200, max_metadata_bytes=50),
 )
 
 
@@ -360,7 +360,7 @@ class Host:
     def __init__(self, hello: Hello | None = None, *, window_bytes: int = 200) -> None:
         self.budget = Budget(1 << 20)
         self.client = ClientConnection(
-            "host", Resources(self.budget), Settings(window_bytes=window_bytes), lambda: None
+            "host", Resources(self.budget), ConnectionLimits(window_bytes=window_bytes), lambda: None
         )
         self.link = FakeLink(self.client.session).open()
         self.say((hello or serve(Orders())._connections.table.hello).pack())
@@ -570,6 +570,7 @@ async def test_a_description_that_drifted_is_asked_for_once_even_if_it_is_that_o
     assert "whose description of it cannot be read" in error.message
 
 
+@pytest.mark.usefixtures("small_heap")
 async def test_a_connection_whose_stream_has_failed_is_not_kept() -> None:
     async def fail() -> weakref.ref[ClientConnection]:
         host = Host()

@@ -20,7 +20,7 @@ from rpcfw.wire.frames import (
     unpack_error,
     with_metadata,
 )
-from rpcfw.wire.handshake import MIN_FRAME_BYTES, Hello, MethodEntry, Settings
+from rpcfw.wire.handshake import MIN_FRAME_BYTES, ConnectionLimits, Hello, MethodEntry
 from rpcfw.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw.wire.window import ITEM_OVERHEAD, MAX_CREDIT, ReceiveWindow, SendWindow, cost_of
 
@@ -145,19 +145,19 @@ def test_a_ping_in_time_forgives_the_early_ones() -> None:
 
 
 def _hello(**changes: Any) -> bytes:
-    fields = msgpack.unpackb(Hello(Settings()).pack()[HEADER_BYTES:])
+    fields = msgpack.unpackb(Hello(ConnectionLimits()).pack()[HEADER_BYTES:])
     return bytes(msgpack.packb({**fields, **changes}))
 
 
 def test_a_greeting_says_sizes_and_services_and_unknown_entries_are_passed_over() -> None:
-    hello = Hello(Settings(max_streams=5), {"a.B": ("2.0", {"c": MethodEntry(65_535, "f" * 16)})})
+    hello = Hello(ConnectionLimits(max_streams=5), {"a.B": ("2.0", {"c": MethodEntry(65_535, "f" * 16)})})
     assert Hello.unpack(hello.pack()[HEADER_BYTES:]) == hello
-    assert Hello.unpack(_hello(new=[1, {"x": 2}])) == Hello(Settings())
+    assert Hello.unpack(_hello(new=[1, {"x": 2}])) == Hello(ConnectionLimits())
 
 
 def test_names_of_fields_sent_by_their_places_are_in_an_entry_that_older_sides_pass_over() -> None:
     methods = {"c": MethodEntry(1, "f" * 16, "e" * 16), "d": MethodEntry(2, "f" * 16)}
-    body = Hello(Settings(), {"a.B": ("2.0", methods)}).pack()[HEADER_BYTES:]
+    body = Hello(ConnectionLimits(), {"a.B": ("2.0", methods)}).pack()[HEADER_BYTES:]
     assert Hello.unpack(body).services["a.B"][1] == methods
     fields = msgpack.unpackb(body)
     assert fields["services"] == {"a.B": ["2.0", {"c": [1, "f" * 16], "d": [2, "f" * 16]}]}
@@ -276,7 +276,7 @@ def test_errors_travel_with_code_message_details_and_whether_they_ran() -> None:
 def test_details_that_cannot_travel_are_left_out_and_the_rest_arrives(details: dict[str, Any]) -> None:
     read = unpack_error(pack_error(RpcError(Code.ABORTED, "\udc80 why", details)))
     assert read.code is Code.ABORTED
-    assert "why (its details cannot travel" in read.message
+    assert "why (its details cannot be serialized" in read.message
 
 
 @pytest.mark.parametrize(

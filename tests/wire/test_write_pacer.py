@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from rpcfw.connection.outbox import Outbox
+from rpcfw.connection.frame_writer import FrameWriter
 from rpcfw.connection.write_pacer import WritePacer
 from rpcfw.wire.frames import END, REQUEST
-from rpcfw.wire.handshake import Settings
+from rpcfw.wire.handshake import ConnectionLimits
 from tests.wire.links import FakeLink, turn
 
 IN_FLIGHT = 8
@@ -81,24 +81,24 @@ class Silent(asyncio.BufferedProtocol):
     """Whose link is never full."""
 
 
-async def _outbox() -> tuple[FakeLink, Always, Callable[[int], None]]:
+async def _writer() -> tuple[FakeLink, Always, Callable[[int], None]]:
     loop, link, pacer = asyncio.get_running_loop(), FakeLink(Silent()), Always()
-    outbox = Outbox(loop, link, Settings(), pacer=pacer)
+    writer = FrameWriter(loop, link, ConnectionLimits(), pacer=pacer)
 
     def call(frames: int) -> None:
         for stream in range(frames):
-            outbox.send(REQUEST, END, 1, stream + 1, 0, b"")
+            writer.send(REQUEST, END, 1, stream + 1, 0, b"")
 
-    outbox.expect(IN_FLIGHT)
+    writer.expect(IN_FLIGHT)
     call(IN_FLIGHT)
     await turn()
-    outbox.expect(IN_FLIGHT)
+    writer.expect(IN_FLIGHT)
     link.written.clear()
     return link, pacer, call
 
 
 async def test_joined_calls_are_written_as_soon_as_there_are_as_many_as_replies_came() -> None:
-    link, _, call = await _outbox()
+    link, _, call = await _writer()
     call(IN_FLIGHT - 1)
     assert not link.written
     call(1)
@@ -106,7 +106,7 @@ async def test_joined_calls_are_written_as_soon_as_there_are_as_many_as_replies_
 
 
 async def test_a_joined_call_waits_no_longer_than_the_turn() -> None:
-    link, _, call = await _outbox()
+    link, _, call = await _writer()
     call(1)
     await turn()
     assert len(link.written) == 1
@@ -116,34 +116,40 @@ async def test_a_joined_call_waits_no_longer_than_the_turn() -> None:
     ("came", "sent"), [(1, 1), (100, 1), (1, 100)], ids=["lone calls", "replies that are streams", "requests"]
 )
 async def test_lone_calls_and_streams_are_written_as_without_it(came: int, sent: int) -> None:
-    link, pacer, _ = await _outbox()
+    link, pacer, _ = await _writer()
     loop = asyncio.get_running_loop()
-    outboxes = Outbox(loop, link, Settings(), pacer=pacer), Outbox(loop, link, Settings())
-    for outbox in outboxes:
+    writers = (
+        FrameWriter(loop, link, ConnectionLimits(), pacer=pacer),
+        FrameWriter(loop, link, ConnectionLimits()),
+    )
+    for writer in writers:
         for stream in range(sent):
-            outbox.send(REQUEST, END, 1, stream + 1, 0, b"")
-        outbox.expect(came)
-    assert outboxes[0].batch == outboxes[1].batch
+            writer.send(REQUEST, END, 1, stream + 1, 0, b"")
+        writer.expect(came)
+    assert writers[0].batch == writers[1].batch
 
 
-async def test_one_of_several_connections_has_its_calls_wait_for_the_end_of_the_turn() -> None:
-    link, pacer, _ = await _outbox()
-    outbox = Outbox(asyncio.get_running_loop(), link, Settings(), pacer=pacer)
+async def test_connections_used_by_turns_write_all_calls_of_a_turn_together() -> None:
+    links = [FakeLink(Silent()) for _ in range(2)]
+    loop, pacer = asyncio.get_running_loop(), WritePacer()
+    writers = [FrameWriter(loop, link, ConnectionLimits(), pacer=pacer) for link in links]
 
-    def call(frames: int) -> None:
-        for stream in range(frames):
-            outbox.send(REQUEST, END, 1, stream + 1, 0, b"")
+    async def written(*read: int) -> list[int]:
+        """The number of writes of each link for 20 calls there, after reads by these."""
+        for which in read:
+            writers[which].expect(20)
+        for writer, link in zip(writers, links, strict=True):
+            link.written.clear()
+            for stream in range(20):
+                writer.send(REQUEST, END, 1, stream + 1, 0, b"")
+        await turn()
+        return [len(link.written) for link in links]
 
-    call(2)
-    outbox.expect(2, alone=False)
-    link.written.clear()
-    call(20)  # among them those that answer what other connections have read
-    assert not link.written
-    await turn()
-    assert len(link.written) == 1
-    outbox.expect(1, alone=False)
-    call(1)
-    outbox.expect(1, alone=False)
-    link.written.clear()
-    call(1)
-    assert len(link.written) == 1, "a lone call does not wait"
+    await written(0, 1)
+    assert await written(0, 1) == [1, 1]
+    assert (await written(0, 0, 0))[0] == 2, "the other one is hardly used"
+    writers[0].expect(1)
+    writers[0].expect(1)
+    links[0].written.clear()
+    writers[0].send(REQUEST, END, 1, 21, 0, b"")
+    assert len(links[0].written) == 1, "a lone call does not wait"

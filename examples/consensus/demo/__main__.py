@@ -18,11 +18,11 @@ import uvloop
 from rich.console import Console
 
 from examples import piped
-from examples.consensus.demo.board import Board
 from examples.consensus.demo.cluster import Cluster
 from examples.consensus.demo.course import Course
 from examples.consensus.demo.load import Load, Verdict
 from examples.consensus.demo.screen import screen
+from examples.consensus.demo.status_monitor import StatusMonitor
 from examples.processes import ServerFailed
 from examples.search.timeline import Timeline
 
@@ -33,9 +33,9 @@ WRITES_PER_S = 1000.0
 async def play(nodes: int, rest_s: float, folder: Path, console: Console) -> tuple[Load, Verdict]:
     """Run the servers, the load and the course of things, and look what came of it."""
     cluster, timeline = Cluster(folder, nodes, spare=1), Timeline()
-    board = Board(cluster)
+    monitor = StatusMonitor(cluster)
     load = Load(cluster.addresses, WRITERS, WRITES_PER_S, random.Random())
-    course = Course(cluster, board, load, timeline, rest_s)
+    course = Course(cluster, monitor, load, timeline, rest_s)
     console.print(f"starting {nodes} servers ...")
 
     def counts() -> str:
@@ -43,9 +43,9 @@ async def play(nodes: int, rest_s: float, folder: Path, console: Console) -> tup
         return f"{load.writes:,} writes, {load.last_second():,} in the last second{election}"
 
     async with cluster.running():
-        watching = asyncio.create_task(board.watch())
+        watching = asyncio.create_task(monitor.watch())
         try:
-            async with screen(console, timeline, board, counts):
+            async with screen(console, timeline, monitor, counts):
                 await course.play()
                 timeline.begin("Looking for every write")
                 return load, await load.judge()

@@ -15,7 +15,7 @@ from examples.consensus.demo.relay import Relay
 from examples.processes import ServerProcess, free_ports
 
 
-class Server(ServerProcess):
+class StoreProcess(ServerProcess):
     """One server, always on the same folder.
 
     Attributes:
@@ -46,7 +46,9 @@ class Cluster:
     def __init__(self, folder: Path, count: int, spare: int = 0) -> None:
         names = [f"n{number + 1}" for number in range(count + spare)]
         ports = free_ports(len(names))
-        self.servers = {name: Server(name, port, folder) for name, port in zip(names, ports, strict=True)}
+        self.servers = {
+            name: StoreProcess(name, port, folder) for name, port in zip(names, ports, strict=True)
+        }
         self.founders = names[:count]
         self._relays: dict[tuple[str, str], Relay] = {}
         self._isolated: frozenset[str] = frozenset()

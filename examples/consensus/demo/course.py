@@ -1,33 +1,35 @@
-"""What happens in the demo, part by part: a crash, a partition, a change of servers, and the end of all power."""
+"""The parts of the demo: a crash, a partition, a change of servers, and a crash of all servers."""
 
 from __future__ import annotations
 
 import asyncio
 
-from examples.consensus.demo.board import Board
 from examples.consensus.demo.cluster import Cluster
 from examples.consensus.demo.load import Load
+from examples.consensus.demo.status_monitor import StatusMonitor
 from examples.consensus.store.client import Store
 from examples.search.timeline import Timeline
 
 FIRST_ELECTION_S = 0.05
-"""An answer that comes sooner after the leader's end was on its way already: nobody is elected so fast."""
+"""An answer that comes sooner after the leader's end was from that leader: no election is so fast."""
 
 
 class Course:
     """The parts, in their order.
 
     Args:
-        rest_s: how long each part goes on when its point is made.
+        rest_s: how long each part goes on after its last event.
 
     Attributes:
         election_s: from the last end of a leader to the next write that was accepted.
     """
 
-    def __init__(self, cluster: Cluster, board: Board, load: Load, timeline: Timeline, rest_s: float) -> None:
+    def __init__(
+        self, cluster: Cluster, monitor: StatusMonitor, load: Load, timeline: Timeline, rest_s: float
+    ) -> None:
         self.election_s: float | None = None
         self._cluster = cluster
-        self._board = board
+        self._monitor = monitor
         self._load = load
         self._timeline = timeline
         self._rest_s = rest_s
@@ -50,34 +52,34 @@ class Course:
     async def _accepted(self, begun: float) -> None:
         accepted = await self._load.accepted_after(begun + FIRST_ELECTION_S)
         self.election_s = accepted - begun
-        leader = await self._board.leader()
+        leader = await self._monitor.leader()
         self._timeline.tell(f"{leader} leads; the next write was accepted after {self.election_s:.2f} s")
 
     async def _kill_leader(self) -> None:
-        leader = await self._board.leader()
+        leader = await self._monitor.leader()
         self._timeline.begin(f"SIGKILL for the leader, {leader}")
         begun = asyncio.get_running_loop().time()
         await self._cluster.kill(leader)
         await self._accepted(begun)
         await asyncio.sleep(self._rest_s)
         await self._cluster.start(leader)
-        await self._board.caught_up(leader)
+        await self._monitor.caught_up(leader)
         self._timeline.tell(f"{leader} was started again, and has caught up")
 
     async def _cut_leader_off(self) -> None:
-        leader = await self._board.leader()
+        leader = await self._monitor.leader()
         self._timeline.begin(f"A partition: {leader}, which leads, no longer reaches the others")
         begun = asyncio.get_running_loop().time()
         self._cluster.isolate(leader)
         await self._accepted(begun)
         await asyncio.sleep(self._rest_s)
         self._cluster.heal()
-        await self._board.caught_up(leader)
+        await self._monitor.caught_up(leader)
         self._timeline.tell(f"the network is whole again, and {leader} has caught up")
 
     async def _replace_server(self) -> None:
         cluster = self._cluster
-        leader = await self._board.leader()
+        leader = await self._monitor.leader()
         old = next(name for name in cluster.founders if name != leader)
         new = next(name for name in cluster.servers if name not in cluster.founders)
         self._timeline.begin(f"A change of servers: {new} takes the place of {old}")
@@ -86,7 +88,7 @@ class Course:
         async with Store.connect(cluster.addresses) as store:
             await store.change_servers(cluster.servers[name].address for name in names)
         await cluster.kill(old)
-        await self._board.caught_up(new)
+        await self._monitor.caught_up(new)
         self._timeline.tell(f"{', '.join(names)} keep the store; {old} is gone")
         await asyncio.sleep(self._rest_s)
 
@@ -95,5 +97,5 @@ class Course:
         self._timeline.begin("SIGKILL for all servers at once")
         await self._cluster.kill(*names)
         await self._cluster.start(*names)
-        leader = await self._board.leader()
+        leader = await self._monitor.leader()
         self._timeline.tell(f"they were started again, and {leader} leads")

@@ -1,4 +1,4 @@
-"""Clients that write and read, and a record of all that they were told: what was acknowledged must be there.
+"""Clients that write and read, and a history of their results, to check that no acknowledged write is lost.
 
 Most writes go to keys of their own, so that each one that is lost is seen. The others contend for a few keys, with
 reads between them: whether some order explains all results is for the checker of `rpcfw.testing`.

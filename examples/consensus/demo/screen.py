@@ -12,8 +12,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from examples.consensus.demo.board import Board, Row
-from examples.search.timeline import Entry, Kind, Timeline
+from examples.consensus.demo.status_monitor import ServerRow, StatusMonitor
+from examples.search.timeline import EntryKind, Timeline, TimelineEntry
 
 _REDRAW_S = 0.2
 _LAST_ENTRIES = 12
@@ -22,7 +22,7 @@ _STYLES = {"leader": "bold green", "follower": "", "killed": "red", "cut off": "
 
 @contextlib.asynccontextmanager
 async def screen(
-    console: Console, timeline: Timeline, board: Board, counts: Callable[[], str]
+    console: Console, timeline: Timeline, monitor: StatusMonitor, counts: Callable[[], str]
 ) -> AsyncIterator[None]:
     """Show how all goes until leaving; the last picture stays.
 
@@ -31,9 +31,9 @@ async def screen(
     """
     if not console.is_terminal or console.is_dumb_terminal:
 
-        def tell(entry: Entry) -> None:
-            if entry.kind is Kind.PART:
-                for row in board.rows():
+        def tell(entry: TimelineEntry) -> None:
+            if entry.kind is EntryKind.PART:
+                for row in monitor.rows():
                     console.print(f"          {_words(row)}", soft_wrap=True)
                 console.print(f"          {counts()}", soft_wrap=True)
             console.print(_line(entry), soft_wrap=True)
@@ -44,7 +44,7 @@ async def screen(
     with Live(console=console, auto_refresh=False) as live:
 
         def redraw() -> None:
-            live.update(_picture(timeline, board.rows(), counts()), refresh=True)
+            live.update(_picture(timeline, monitor.rows(), counts()), refresh=True)
 
         async def keep_redrawing() -> None:
             while True:
@@ -59,7 +59,7 @@ async def screen(
             redraw()
 
 
-def _picture(timeline: Timeline, rows: list[Row], counts: str) -> Group:
+def _picture(timeline: Timeline, rows: list[ServerRow], counts: str) -> Group:
     lines = [_line(entry) for entry in timeline.entries[-_LAST_ENTRIES:]]
     lines += [Text() for _ in range(_LAST_ENTRIES - len(lines))]
     for line in lines:
@@ -67,7 +67,7 @@ def _picture(timeline: Timeline, rows: list[Row], counts: str) -> Group:
     return Group(Text(), _table(rows), Text(), Text(f"  {counts}"), Text(), *lines)
 
 
-def _table(rows: list[Row]) -> Table:
+def _table(rows: list[ServerRow]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_edge=False)
     for heading in ("server", "pid", "role"):
         table.add_column(heading, no_wrap=True, min_width=9)
@@ -80,21 +80,21 @@ def _table(rows: list[Row]) -> Table:
     return table
 
 
-def _role(row: Row) -> str:
+def _role(row: ServerRow) -> str:
     return row.state if row.state != "up" else "starts" if row.status is None else row.status.role
 
 
-def _numbers(row: Row) -> list[str]:
+def _numbers(row: ServerRow) -> list[str]:
     status = row.status
     if status is None or row.state == "killed":
         return ["-"] * 4
     return [f"{number:,}" for number in (status.term, status.commit, status.applied, status.keys)]
 
 
-def _words(row: Row) -> str:
+def _words(row: ServerRow) -> str:
     term, commit, applied, keys = _numbers(row)
     return f"{row.name}: {_role(row)}, term {term}, commit {commit}, applied {applied}, keys {keys}"
 
 
-def _line(entry: Entry) -> Text:
-    return Text(f"{entry.at_s:6.1f} s  {entry.text}", "bold" if entry.kind is Kind.PART else "")
+def _line(entry: TimelineEntry) -> Text:
+    return Text(f"{entry.at_s:6.1f} s  {entry.text}", "bold" if entry.kind is EntryKind.PART else "")

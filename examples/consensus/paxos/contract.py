@@ -36,7 +36,7 @@ class LearnerService(Protocol):
 
     @rpcfw.idempotent
     async def chosen(self, first_slot: Slot = 1, wait_s: WaitS = 0.0) -> list[Chosen]:
-        """The values from a slot on, without gaps, as many as fit. If there are none, wait for some for so long."""
+        """The values from a slot on, without gaps, as many as fit. Waits up to `wait_s` for the first one."""
         ...
 
 
@@ -48,7 +48,7 @@ class ProposerService(Protocol):
     async def propose(self, value: Value) -> int:
         """Have a value chosen; gives its slot.
 
-        After an error it may still be chosen. Who asks again needs a value that tells of the first attempt, such as one
-        with an order's id.
+        After an error it may still be chosen. To propose it again, use values that show whether the first attempt was
+        chosen, as by an order's id.
         """
         ...

@@ -31,7 +31,7 @@ class File(Protocol):
         ...
 
     def close(self) -> None:
-        """Be done with it."""
+        """Close it."""
         ...
 
 

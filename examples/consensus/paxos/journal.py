@@ -47,7 +47,7 @@ class Journal:
         self._synced = self._size
 
     async def save(self, vows: Iterable[Vow]) -> None:
-        """Write vows, and wait until they and all earlier ones are synced. Who waits together shares a sync.
+        """Write vows, and wait until they and all earlier ones are synced. Calls at the same time share a sync.
 
         Raises:
             JournalDamaged: the disk has failed, now or before: nobody knows what it has kept.

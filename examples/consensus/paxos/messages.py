@@ -1,4 +1,4 @@
-"""What proposers, acceptors and learners tell each other: plain values that any codec of typed dataclasses can send.
+"""The messages between proposers, acceptors and learners, as plain dataclasses.
 
 Names follow Lamport, "Paxos Made Simple" (2001). A decision has a slot: a single one is slot 1, a log has many.
 """

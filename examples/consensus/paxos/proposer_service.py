@@ -74,7 +74,7 @@ class DistinguishedProposer(ProposerService):
                 return proposal.slot
 
     async def _settle(self, proposer: Proposer, proposal: Proposal, value: str) -> bool:
-        """Bring a slot to an end; whether it got this value. Until then the value may have no other slot."""
+        """Have a value chosen for a slot. True if it is this one. Until then the value may have no other slot."""
         slot = proposal.slot
         try:
             while True:
@@ -135,7 +135,7 @@ class DistinguishedProposer(ProposerService):
         question: Callable[[AcceptorService], Coroutine[Any, Any, Reply]],
         is_over: Callable[[Reply], bool],
     ) -> bool:
-        """Ask all acceptors until it is over; whether it was. The others get their questions nevertheless."""
+        """Ask all acceptors, and return True as soon as `is_over` does for a reply. The other calls go on."""
         tasks = [self._start(_answer(question(acceptor))) for acceptor in self._acceptors.values()]
         for answer in asyncio.as_completed(tasks):
             reply = await answer

@@ -32,7 +32,7 @@ OPTIONS = rpcfw.ConnectionOptions(
 async def serving(
     name: str, endpoints: Mapping[str, str], folder: Folder, rng: random.Random, listen: str | None = None
 ) -> AsyncIterator[rpcfw.Server]:
-    """Serve one of the servers in `endpoints`. An error that it cannot live with ends the block.
+    """Run one of the servers in `endpoints`. A fatal error, such as one of its disk, ends the block.
 
     Args:
         folder: for its journal, and for nothing else.

@@ -1,1 +1,1 @@
-"""Raft's core as a story: text scenarios played step by step, in words and on a page that replays them."""
+"""Plays text scenarios on Raft's core, and writes a page that replays them step by step."""

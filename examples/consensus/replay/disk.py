@@ -1,4 +1,4 @@
-"""What a simulated node has on disk: all that was synced, and after a crash perhaps a part of what was not."""
+"""The disk of a simulated node. After a crash it has all that was synced, and perhaps a part of the rest."""
 
 from __future__ import annotations
 

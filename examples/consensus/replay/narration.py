@@ -1,4 +1,4 @@
-"""What a step of a scenario is about, in a sentence for people who do not know the commands' format."""
+"""Describes commands and messages of a scenario in sentences."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A scenario as the steps of a story: after each, what every node has, and what is on its way.
+"""Records a scenario as steps, each with the state of every node and the messages in flight.
 
 A message that arrives is a step, and so is a command that does something. What a scenario does quietly is one step.
 """
@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from examples.consensus.replay.bench import Bench, is_command, written_lines
 from examples.consensus.replay.narration import label_message, tell_applied, tell_command, tell_message
+from examples.consensus.replay.scenario_player import ScenarioPlayer, is_command, written_lines
 from rpcfw_raft.core import Entry, Message
 
 _LOOKS = frozenset({"log", "members", "messages", "options", "status"})
@@ -39,7 +39,7 @@ class Step:
     in_flight: tuple[tuple[str, str, str], ...]
 
 
-class Recorder(Bench):
+class ScenarioRecorder(ScenarioPlayer):
     """Plays commands, and keeps each step."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ def record(text: str, name: str) -> dict[str, Any]:
     Raises:
         ValueError: a command is wrong; a note says in which line.
     """
-    recorder = Recorder()
+    recorder = ScenarioRecorder()
     title, in_comment = "", False
     for number, line in written_lines(text):
         if line.startswith("#"):

@@ -1,4 +1,4 @@
-"""A key-value store and lock service that several servers keep alike by Raft. `Store` is its client."""
+"""A key-value store and lock service, replicated by Raft. `Store` is its client."""
 
 from examples.consensus.store.changes import Change
 from examples.consensus.store.client import OutcomeUnknown, Store

@@ -63,14 +63,14 @@ async def delete(store: Store, options: argparse.Namespace) -> int:
 
 
 async def entries(store: Store, options: argparse.Namespace) -> int:
-    """Print all keys that begin so."""
+    """Print all keys with a prefix."""
     for entry in (await store.entries(options.prefix, stale=options.stale)).entries:
         print(shown(entry.key, entry.value, entry.revision))
     return 0
 
 
 async def watch(store: Store, options: argparse.Namespace) -> int:
-    """Print changes until somebody has enough."""
+    """Print changes until Ctrl-C."""
     prefix = options.key if options.prefix else None
     async with store.watch(options.key, prefix=prefix, after=options.after) as changes:
         async for change in changes:
@@ -79,7 +79,7 @@ async def watch(store: Store, options: argparse.Namespace) -> int:
 
 
 async def lock(store: Store, options: argparse.Namespace) -> int:
-    """Run a command while nobody else has the lock; without one, hold it until somebody has enough."""
+    """Run a command while nobody else has the lock; without a command, hold the lock until Ctrl-C."""
     async with store.lock(options.name, options.ttl) as held:
         if not options.command:
             print(f"{options.name} is locked, with the token {held.token}", flush=True)
@@ -99,7 +99,7 @@ async def lock(store: Store, options: argparse.Namespace) -> int:
 
 
 async def status(store: Store, options: argparse.Namespace) -> int:
-    """Print how each server does."""
+    """Print the status of each server."""
     found = sorted((await store.status()).items())
     servers = [told for _, told in found if isinstance(told, ServerStatus)]
     errors = [(address, told) for address, told in found if not isinstance(told, ServerStatus)]
@@ -122,7 +122,7 @@ async def status(store: Store, options: argparse.Namespace) -> int:
 
 
 async def servers(store: Store, options: argparse.Namespace) -> int:
-    """Print the servers that keep the store, or have others keep it from now on."""
+    """Print the servers of the store, or replace them by others."""
     if options.addresses:
         await store.change_servers(options.addresses)
     told = [status for status in (await store.status()).values() if isinstance(status, ServerStatus)]
@@ -168,7 +168,7 @@ def parser() -> argparse.ArgumentParser:
     add(entries, "list", read).add_argument("prefix", nargs="?", default="")
     command = add(watch, "watch")
     command.add_argument("key")
-    command.add_argument("--prefix", action="store_true", help="all keys that begin so")
+    command.add_argument("--prefix", action="store_true", help="all keys with this prefix")
     command.add_argument(
         "--after", type=int, metavar="REVISION", help="begin after this revision, and not now"
     )

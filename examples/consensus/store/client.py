@@ -75,7 +75,7 @@ class Store:
                 cluster=rpcfw.ClusterOptions(
                     routers=[ToLeader()],
                     heartbeat_s=0.5,  # a leader without power is given up after two of them
-                    misses=2,
+                    max_missed_heartbeats=2,
                     max_backoff_s=0.25,
                     wait_s=timeout_s,
                     outlier=None,  # no other one could take the leader's calls
@@ -182,12 +182,12 @@ class Store:
             async with store.lease() as lease:
                 await store.put("workers/7", b"tcp://10.0.0.7:7000", lease=lease)
 
-        Raises LeaseEnded, and cancels the block, when no server could be reached for so long.
+        Raises LeaseEnded, and cancels the block, when no server could be reached for `ttl_s`.
         """
         return self._holder.lease(ttl_s)
 
     def lock(self, name: str, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lock]:
-        """A lock that nobody else has while the block runs. Who waits for it gets it in turn.
+        """A lock that nobody else has while the block runs. Waiting callers get it in turn.
 
             async with store.lock("reports") as lock:
                 await store.put("reports/last", b"5", lock=lock)
@@ -203,8 +203,8 @@ class Store:
     # ---------------------------------------------------------------------------------------------------- servers
 
     async def status(self) -> dict[str, ServerStatus | Exception]:
-        """How each server does, by its address; an error for one that does not say."""
-        outcomes: Any = await rpcfw.with_options(self._keys, route=rpcfw.Route(every=True)).status()
+        """The status of each server by its address; an error for one that does not answer."""
+        outcomes: Any = await rpcfw.with_options(self._keys, route=rpcfw.CallRoute(every=True)).status()
         return dict(outcomes)
 
     async def change_servers(self, servers: Iterable[str]) -> None:

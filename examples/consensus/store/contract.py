@@ -1,4 +1,4 @@
-"""What the servers offer: keys and their changes, leases and locks. The limits stand in the types."""
+"""The services of the store: keys and their changes, leases and locks. The limits are part of the types."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class ChangesGone(rpcfw.ServiceError):
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """Names one write, so that it takes effect once however often it arrives.
+    """Identifies one write, so that repetitions have no effect.
 
     Attributes:
         session: what `open_session` gave.
@@ -100,7 +100,7 @@ class News(msgspec.Struct, frozen=True):
 
 
 class ServerStatus(msgspec.Struct, frozen=True):
-    """How a server does.
+    """The state of a server.
 
     Attributes:
         role: leader, follower or candidate.
@@ -137,7 +137,7 @@ class StoreService(Protocol):
 
     @rpcfw.idempotent
     async def scan(self, prefix: Prefix = "", after: Prefix = "", stale: bool = False) -> Page:
-        """The entries whose keys begin so, after a key, as many as fit."""
+        """The entries with this prefix whose keys follow `after`, as many as fit."""
         ...
 
     @rpcfw.idempotent
@@ -148,7 +148,7 @@ class StoreService(Protocol):
     @rpcfw.idempotent
     @rpcfw.method(raises=[LeaseEnded, LockLost, TooLarge])
     async def put(self, writer: Writer, key: Key, value: Value, lease: Number = 0, token: Number = 0) -> int:
-        """Set a value; gives its revision. The key goes with its lease. With a token, only who has the lock may."""
+        """Set a value; gives its revision. The key ends with its lease. A token has to be that of the lock's holder."""
         ...
 
     @rpcfw.idempotent
@@ -195,13 +195,13 @@ class LeaseService(Protocol):
     @rpcfw.idempotent
     @rpcfw.method(raises=[TooLarge])
     async def grant(self, writer: Writer, ttl_s: TtlS, lock: Prefix = "") -> int:
-        """Begin a lease; gives its number. It ends when `keep` is not called for so long."""
+        """Begin a lease; gives its number. It ends when `keep` is not called for `ttl_s`."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[LeaseEnded])
     async def keep(self, lease: Number, wait_s: WaitS = 0.0) -> bool:
-        """Let a lease live on, its whole time from now. Whether it has its lock, which is waited for so long."""
+        """Renew a lease, and return whether it has its lock. Waits up to `wait_s` for the lock."""
         ...
 
     @rpcfw.idempotent

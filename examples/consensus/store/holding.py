@@ -10,7 +10,7 @@ import rpcfw
 from examples.consensus.store.contract import LeaseEnded, LeaseService, LockLost
 
 _SAFE = 0.9
-"""So much of a lease's time is counted on here: the server's clock may be a little faster."""
+"""The share of a lease's time that is used: the server's clock may be a little faster."""
 _WAIT_S = 10.0
 _PAUSE_S = 0.05
 _END_S = 1.0

@@ -1,4 +1,4 @@
-"""Ends leases whose holders are not heard of. The leader alone measures that, and has the others end them by a command.
+"""Ends leases that were not renewed in time. Only the leader measures that; all end them by a replicated command.
 
 Nothing of its measure is replicated: a new leader gives each lease its whole time anew. So a lease may live longer than
 its holder is told, and never shorter.
@@ -70,10 +70,10 @@ class LeaseClock:
                 await self._member.propose(Sessions.plain(encode(End(lease))))
 
     def renew(self, lease: int, heard_at: float) -> None:
-        """Its holder was heard of. Call this after `Member.read`, which says that no other leader measures by now.
+        """Renew a lease. Call this after `Member.read`, which makes sure that this member still leads.
 
         Raises:
-            LeaseEnded: it has ended, or its time is over, and the command that ends it may be on its way.
+            LeaseEnded: it has ended, or its time is over, so that the command that ends it may follow.
         """
         self._check_term()
         now = asyncio.get_running_loop().time()

@@ -28,7 +28,7 @@ MAX_VALUE_BYTES = 256 * 1024
 MAX_BYTES = 64 * 2**20
 MAX_LEASES = 10_000
 _MANY = 100
-"""So many keys are taken out of the sorted ones together."""
+"""If a lease has at least this number of keys, they are removed from the sorted list in one pass."""
 _OVERHEAD_BYTES = 100
 """What a key takes beside its name and value."""
 

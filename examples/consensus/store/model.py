@@ -8,7 +8,7 @@ from typing import NamedTuple, cast
 from rpcfw.testing import Operation
 
 
-class Held(NamedTuple):
+class KeyState(NamedTuple):
     """What a key holds, and since which revision. Where nobody was told that, it is None."""
 
     value: str | None = None
@@ -26,18 +26,20 @@ class StoreKey:
 
     def initial(self) -> Hashable:
         """There is no such key."""
-        return Held()
+        return KeyState()
 
     def step(self, state: Hashable, operation: Operation) -> Hashable | None:
         """What it holds after the operation, None where the result cannot be."""
-        held = cast("Held", state)
+        held = cast("KeyState", state)
         is_known, result = operation.status == "ok", operation.result
         if operation.op == "get":
             if not is_known:
                 return held
             if result is None:
                 return held if held.value is None else None
-            return Held(*result) if result[0] == held.value and held.revision in (None, result[1]) else None
+            return (
+                KeyState(*result) if result[0] == held.value and held.revision in (None, result[1]) else None
+            )
         changed = self._written(held, operation)
         if not is_known:
             return held if changed is None else changed
@@ -55,16 +57,16 @@ class StoreKey:
         """Whether nothing is learned of the key either: a value that is read comes with its revision."""
         return operation.op == "get" and (operation.status != "ok" or operation.result is None)
 
-    def _written(self, held: Held, operation: Operation) -> Held | None:
+    def _written(self, held: KeyState, operation: Operation) -> KeyState | None:
         """What it holds if the operation has its way; None where it changes nothing."""
         match operation.op, operation.args:
             case "put", [value]:
-                return Held(value, None)
+                return KeyState(value, None)
             case "append", [value]:
-                return Held((held.value or "") + value, None)
+                return KeyState((held.value or "") + value, None)
             case "delete", []:
-                return None if held.value is None else Held(None, None)
+                return None if held.value is None else KeyState(None, None)
             case "compare_and_set", [revision, value]:
                 found = 0 if held.value is None else held.revision
-                return Held(value, None) if found in (None, revision) else None
+                return KeyState(value, None) if found in (None, revision) else None
         raise ValueError(f"{operation} is none of get, put, append, compare_and_set and delete")

@@ -1,4 +1,4 @@
-"""The secret that a store's servers and clients share, where not everybody may use it."""
+"""The optional secret that a store's servers and clients share."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def read(file: Path | None) -> str:
 
 
 def of_client(secret: str) -> list[rpcfw.Middleware]:
-    """Sends it."""
+    """Middleware that sends the secret."""
     return [BearerToken(secret)] if secret else []
 
 
 def of_server(secret: str) -> list[rpcfw.Middleware]:
-    """Lets nobody in without it."""
+    """Middleware that refuses callers without the secret."""
     if not secret:
         return []
     return [Login(StaticTokens({hash_token(secret): rpcfw.Principal("store")}))]

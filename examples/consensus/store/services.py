@@ -41,7 +41,7 @@ from rpcfw_raft import Member, Sessions
 
 BUSY_S = 0.05
 PROGRESS_S = 1.0
-"""So often a watcher without news is told the revision, so that it can go on there at another server."""
+"""How often a watcher without news is sent the revision, from which it can resume at another server."""
 
 
 async def propose(member: Member, command: bytes) -> Any:

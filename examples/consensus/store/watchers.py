@@ -1,4 +1,4 @@
-"""Who waits for changes of which keys. A watcher holds no changes, so a slow one costs no memory."""
+"""Wakes calls that watch keys. It holds no changes, so a slow watcher costs no memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 
 class Watchers:
-    """Wakes those whom a change may concern."""
+    """The events of all watchers, by key and prefix."""
 
     def __init__(self) -> None:
         self._of_key: dict[str, set[asyncio.Event]] = {}
@@ -28,7 +28,7 @@ class Watchers:
                 del waiting[key]
 
     def tell(self, key: str | None) -> None:
-        """A key has changed; None: look, all of you."""
+        """Wake the watchers of a changed key, or with None all."""
         for changed in self._of_key.get(key, ()) if key is not None else _all(self._of_key):
             changed.set()
         for prefix, waiting in self._of_prefix.items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 MOST_AHEAD_MS = 60_000
-"""A stamp that is later than this is not believed: it would take all clocks along."""
+"""A stamp that is further ahead is refused: all clocks would follow it."""
 
 
 class Stamp(msgspec.Struct, frozen=True, order=True):
@@ -43,7 +43,7 @@ class HybridClock:
         return self._latest
 
     def see(self, stamp: Stamp, now_ms: int) -> None:
-        """Take notice of another server's."""
+        """Give only later stamps than this one from now on. Raises ClockAhead."""
         if stamp.ms > now_ms + MOST_AHEAD_MS:
             ahead_s = (stamp.ms - now_ms) / 1000
             raise ClockAhead(

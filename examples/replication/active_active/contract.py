@@ -46,9 +46,9 @@ class SharedService(Protocol):
 
 @rpcfw.service("replication.Changes")
 class ChangesService(Protocol):
-    """Anti-entropy."""
+    """Changes for other servers (anti-entropy)."""
 
     @rpcfw.idempotent
     def beyond(self, known: Numbers) -> AsyncIterator[Change]:
-        """All that a server lacks that knows so much of each source."""
+        """The changes that a server lacks which knows each source up to these numbers."""
         ...

@@ -143,7 +143,7 @@ class Data:
         self._by_number.setdefault(change.source, {})[change.number] = change
 
     def beyond(self, known: Mapping[str, int]) -> list[Change]:
-        """What a server needs that knows so much, in the order in which it is to take it."""
+        """The changes that a server lacks which knows each source up to these numbers, in the order to merge them."""
         new: list[Change] = []
         for source, changes in self._by_number.items():
             numbers = range(known.get(source, 0) + 1, self.known.get(source, 0) + 1)

@@ -15,7 +15,7 @@ from rpcfw_raft.journal import Journal
 _READER: msgspec.json.Decoder[Change] = msgspec.json.Decoder(Change)
 
 
-class Disk:
+class ChangeStore:
     """Make it with `open`. After an error of the disk it writes nothing more."""
 
     def __init__(self, journal: Journal, count: int) -> None:
@@ -23,7 +23,7 @@ class Disk:
         self._count = count
 
     @classmethod
-    async def open(cls, storage: Storage) -> tuple[Disk, list[Change]]:
+    async def open(cls, storage: Storage) -> tuple[ChangeStore, list[Change]]:
         """Gives what was written, too."""
         journal, stored = await Journal.open(storage)
         return cls(journal, len(stored.entries)), [

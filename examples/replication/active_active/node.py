@@ -10,13 +10,13 @@ import rpcfw
 from examples.replication.active_active.clock import ClockAhead, HybridClock
 from examples.replication.active_active.contract import ChangesService, SharedService
 from examples.replication.active_active.data import Change, Data, Known, Write
-from examples.replication.active_active.disk import Disk
+from examples.replication.active_active.disk import ChangeStore
 from examples.replication.peers import check
 
 GAP_S = 0.1
 """Between two questions to a server."""
 AHEAD_S = 1.0
-"""The same, if it has changes of the future."""
+"""The same, if some of its changes were refused as ahead of time."""
 BATCH = 1000
 """Changes that are taken in before the disk has to have them."""
 
@@ -28,14 +28,16 @@ class Node(SharedService, ChangesService):
 
     Args:
         name: its own; no other server may have it, nor one whose disk was lost.
-        disk: with what was written to it; from `Disk.open`.
+        disk: with what was written to it; from `ChangeStore.open`.
         time_of_day: in seconds since 1970, such as `time.time`.
 
     Attributes:
         data: what it has.
     """
 
-    def __init__(self, name: str, disk: tuple[Disk, list[Change]], time_of_day: Callable[[], float]) -> None:
+    def __init__(
+        self, name: str, disk: tuple[ChangeStore, list[Change]], time_of_day: Callable[[], float]
+    ) -> None:
         self.data = Data(name)
         self._clock = HybridClock(name)
         self._time_of_day = time_of_day
@@ -83,7 +85,7 @@ class Node(SharedService, ChangesService):
             await asyncio.sleep(GAP_S)
 
     async def take(self, changes: AsyncIterator[Change]) -> bool:
-        """Take in changes; whether that were all. Those of the future are left for later."""
+        """Merge changes. False if some were left for later, since their time has not come."""
         batch: list[Change] = []
         ahead: ClockAhead | None = None
         async for change in changes:

@@ -12,7 +12,7 @@ from pathlib import Path
 import rpcfw
 from examples.background import background, run
 from examples.replication.active_active.contract import ChangesService
-from examples.replication.active_active.disk import Disk
+from examples.replication.active_active.disk import ChangeStore
 from examples.replication.active_active.node import Node
 from examples.replication.peers import ANSWER_S, LIMITS, connect
 from rpcfw.storage import FileStorage, Storage
@@ -26,7 +26,7 @@ async def serving(
     time_of_day: Callable[[], float] = time.time,
     listen: str | None = None,
 ) -> AsyncIterator[Node]:
-    """Serve one of the servers. An error that it cannot live with, such as one of its disk, ends the block.
+    """Run one of the servers. A fatal error, such as one of its disk, ends the block.
 
     Args:
         name: which.
@@ -35,7 +35,7 @@ async def serving(
         time_of_day: in seconds since 1970.
         listen: where to listen, if that is not its address.
     """
-    disk = await Disk.open(storage)
+    disk = await ChangeStore.open(storage)
     node = Node(name, disk, time_of_day)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(disk[0].close)

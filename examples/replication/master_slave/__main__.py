@@ -30,7 +30,7 @@ class Writer:
         self._client = client
 
     async def write(self, times: int) -> int:
-        """Write so many times; gives how many of them were acknowledged."""
+        """Write this number of times, and return how many writes were acknowledged."""
         before = len(self.receipts)
         await self._host.call(partial(self._write, times))
         return len(self.receipts) - before
@@ -79,7 +79,7 @@ async def story(simulation: Simulation, options: Options) -> None:
 
 
 def count(writes: int) -> str:
-    """So many writes."""
+    """A number of writes in words."""
     return f"{writes} write{'s' * (writes != 1)}"
 
 

@@ -14,8 +14,8 @@ from rpcfw.router import ToLeader
 _CLUSTER = rpcfw.ClusterOptions(
     routers=[ToLeader()],  # the next call begins where the last one ended
     heartbeat_s=0.5,
-    misses=2,  # a master without power is given up after a second
-    outlier=None,  # a server that sends its callers to the master does nothing wrong
+    max_missed_heartbeats=2,  # a master without power is given up after a second
+    outlier=None,  # redirects to the master are not failures
 )
 
 
@@ -23,6 +23,6 @@ def connect(servers: Collection[str]) -> rpcfw.Client:
     """A call waits through a failover, as long as its deadline allows. One that may have run is not repeated."""
     budget = RetryBudget(
         reserve=math.inf
-    )  # after a failover all calls come again, and the new master bears it
+    )  # after a failover all calls are repeated, which the new master can take
     retry = Retry(attempts=100, max_wait_s=0.3, budget=budget)
     return rpcfw.connect(*servers, cluster=_CLUSTER, options=OPTIONS, retry=retry)

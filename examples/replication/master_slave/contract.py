@@ -10,8 +10,8 @@ import rpcfw
 from examples.replication.master_slave.messages import (
     Batch,
     Heartbeat,
+    HeartbeatReply,
     Key,
-    Orders,
     Position,
     Receipt,
     Status,
@@ -52,7 +52,7 @@ class StoreService(Protocol):
 
     @rpcfw.idempotent
     async def status(self) -> Status:
-        """How this server does."""
+        """This server's role, and where its log ends."""
         ...
 
 
@@ -76,6 +76,6 @@ class FailoverService(Protocol):
     """Decides who is the master."""
 
     @rpcfw.idempotent
-    async def heartbeat(self, beat: Heartbeat) -> Orders:
+    async def heartbeat(self, beat: Heartbeat) -> HeartbeatReply:
         """Say that a server is alive, and hear who is the master."""
         ...

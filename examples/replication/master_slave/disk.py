@@ -13,14 +13,14 @@ from rpcfw_raft.core import Entry, HardState, Ready
 from rpcfw_raft.journal import Journal
 
 
-class Disk:
+class LogStore:
     """Make it with `open`. After an error of the disk it writes nothing more."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
 
     @classmethod
-    async def open(cls, storage: Storage) -> tuple[Disk, Log, int]:
+    async def open(cls, storage: Storage) -> tuple[LogStore, Log, int]:
         """Gives the log and the latest epoch that were written, too."""
         journal, stored = await Journal.open(storage)
         return cls(journal), Log(_read(entry) for entry in stored.entries), stored.hard_state.term

@@ -1,4 +1,4 @@
-"""Who is the master: a state machine that is told of heartbeats and of the time. It does nothing by itself.
+"""Decides which server is the master: a state machine without I/O, which is given heartbeats and the time.
 
 The master has a lease that each of its heartbeats renews. When it is over, on the master's own clock too, the service
 begins a new epoch, has the servers forget the old master, and promotes the one whose log is the latest.
@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from examples.replication.master_slave.messages import Heartbeat, Orders, Position
+from examples.replication.master_slave.messages import Heartbeat, HeartbeatReply, Position
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What the service must never forget: the present epoch, and its master once there is one."""
+    """What the service keeps on its disk: the present epoch, and its master once there is one."""
 
     epoch: int = 0
     master: str | None = None
@@ -23,13 +23,13 @@ class Decision:
 class Failover:
     """Decides on the master of a group of servers.
 
-    Write `decision` to the disk whenever it has changed, before the orders leave.
+    Write `decision` to the disk whenever it has changed, before the reply is sent.
 
     Args:
         servers: their addresses.
         copies: how many slaves have a write before it is acknowledged; 0: none.
         lease_s: how long a master may go on without hearing from this service.
-        drift: the fastest clock is at most so many times as fast as the slowest.
+        drift: how many times as fast the fastest clock may be as the slowest.
         decision: what was decided before this service was started.
         now: the time, in seconds of any clock that does not go back.
     """
@@ -57,7 +57,7 @@ class Failover:
         self._heard: dict[str, float] = {}
         self._logs: dict[str, Position] = {}
 
-    def on_heartbeat(self, beat: Heartbeat, now: float) -> Orders:
+    def on_heartbeat(self, beat: Heartbeat, now: float) -> HeartbeatReply:
         """Hear that a server is alive, and tell it what to do."""
         if beat.server not in self._servers:
             raise ValueError(f"{beat.server!r} is none of the servers {', '.join(self._servers)}")
@@ -75,7 +75,7 @@ class Failover:
         if self.decision.master is None and beat.epoch == self.decision.epoch and now >= self._ends:
             self._logs[beat.server] = beat.last
             self._promote(now)
-        return Orders(self.decision.epoch, self.decision.master, self._lease_s)
+        return HeartbeatReply(self.decision.epoch, self.decision.master, self._lease_s)
 
     def _promote(self, now: float) -> None:
         """Choose among the servers that have forgotten the old master, once all that are alive have."""

@@ -9,7 +9,7 @@ from collections.abc import Collection
 import rpcfw
 from examples.replication.master_slave.contract import FailoverService
 from examples.replication.master_slave.failover import Decision, Failover
-from examples.replication.master_slave.messages import Heartbeat, Orders
+from examples.replication.master_slave.messages import Heartbeat, HeartbeatReply
 from rpcfw.storage import Storage
 
 LEASE_S = 1.0
@@ -18,7 +18,7 @@ _FILE = "decision"
 
 
 class Arbiter(FailoverService):
-    """Make it with `open`. Its orders leave when what it decided is on its disk."""
+    """Make it with `open`. It replies when its decision is on its disk."""
 
     def __init__(self, failover: Failover, storage: Storage) -> None:
         self._failover = failover
@@ -38,9 +38,9 @@ class Arbiter(FailoverService):
         now = asyncio.get_running_loop().time()
         return cls(Failover(servers, copies, lease_s, DRIFT, decision, now), storage)
 
-    async def heartbeat(self, beat: Heartbeat) -> Orders:
+    async def heartbeat(self, beat: Heartbeat) -> HeartbeatReply:
         try:
-            orders = self._failover.on_heartbeat(beat, asyncio.get_running_loop().time())
+            reply = self._failover.on_heartbeat(beat, asyncio.get_running_loop().time())
         except ValueError as error:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error)) from None
         async with self._saving:
@@ -48,4 +48,4 @@ class Arbiter(FailoverService):
             if self._saved != decision:
                 await self._storage.replace(_FILE, json.dumps([decision.epoch, decision.master]).encode())
                 self._saved = decision
-        return orders
+        return reply

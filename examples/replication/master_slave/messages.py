@@ -1,4 +1,4 @@
-"""What servers and the failover service tell each other, and what clients are told: plain values."""
+"""The messages between servers, failover service and clients."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ class Heartbeat:
 
 
 @dataclass(frozen=True, slots=True)
-class Orders:
-    """The answer.
+class HeartbeatReply:
+    """The failover service's answer.
 
     Attributes:
         epoch: the present one.
         master: its master; None while one is looked for.
-        lease_s: the master may go on for so long after it sent the heartbeat.
+        lease_s: how long the master may go on after it sent the heartbeat.
     """
 
     epoch: int

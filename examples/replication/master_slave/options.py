@@ -1,4 +1,4 @@
-"""What can be chosen for a server."""
+"""The options of a server."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ class Options:
     """What a server does as master, and as slave.
 
     Attributes:
-        copies: semi-synchronous: so many slaves have a write on their disks before it is acknowledged. 0: asynchronous.
-            The same for all servers, and for the failover service.
+        copies: how many slaves have a write on their disks before it is acknowledged; 0: asynchronous. The same for all
+            servers, and for the failover service.
         alone: what becomes of a write if they do not answer in time: "refuse" it, or "accept" it with a receipt that
             says how many have it.
         patience_s: that time.

@@ -13,7 +13,7 @@ from examples.replication.master_slave.contract import (
     NotCommitted,
     StoreService,
 )
-from examples.replication.master_slave.disk import Disk
+from examples.replication.master_slave.disk import LogStore
 from examples.replication.master_slave.log import Log
 from examples.replication.master_slave.master import Master
 from examples.replication.master_slave.messages import (
@@ -25,7 +25,7 @@ from examples.replication.master_slave.messages import (
     Status,
 )
 from examples.replication.master_slave.options import Options
-from examples.replication.master_slave.table import Table
+from examples.replication.master_slave.table import ReplicatedTable
 from examples.replication.peers import check
 
 BEAT_S = 0.2
@@ -38,7 +38,7 @@ class Replica(StoreService, BinaryLogService):
 
     Args:
         address: its own, as clients and other servers know it.
-        disk: with its log and epoch; from `Disk.open`.
+        disk: with its log and epoch; from `LogStore.open`.
         others: the other servers.
         start: runs something in the background. When that fails, so does the server.
 
@@ -50,7 +50,7 @@ class Replica(StoreService, BinaryLogService):
     def __init__(
         self,
         address: str,
-        disk: tuple[Disk, Log, int],
+        disk: tuple[LogStore, Log, int],
         others: Mapping[str, BinaryLogService],
         failover: FailoverService,
         options: Options,
@@ -63,7 +63,7 @@ class Replica(StoreService, BinaryLogService):
         self._failover = failover
         self._options = options
         self._start = start
-        self._table = Table()
+        self._table = ReplicatedTable()
         self._committed = self._dropped = 0
         self._news = asyncio.Event()
         self._master: Master | None = None
@@ -218,21 +218,21 @@ class Replica(StoreService, BinaryLogService):
         while True:
             sent = loop.time()
             try:
-                orders = await self._failover.heartbeat(Heartbeat(self.address, self.epoch, self._synced))
+                reply = await self._failover.heartbeat(Heartbeat(self.address, self.epoch, self._synced))
             except rpcfw.RpcError as error:
                 check(error)
                 await asyncio.sleep(BEAT_S)
                 continue
-            if orders.epoch > self.epoch:
-                await self._forget_master(orders.epoch)
+            if reply.epoch > self.epoch:
+                await self._forget_master(reply.epoch)
                 continue
-            if orders.epoch == self.epoch and orders.master == self.address:
+            if reply.epoch == self.epoch and reply.master == self.address:
                 if self._master is None:
                     self._promote()
-                self._lease_until = sent + orders.lease_s
-            elif orders.epoch == self.epoch and orders.master is not None and self._receiving is None:
-                self._followed = orders.master
-                self._receiving = self._start(self.receive(orders.master))
+                self._lease_until = sent + reply.lease_s
+            elif reply.epoch == self.epoch and reply.master is not None and self._receiving is None:
+                self._followed = reply.master
+                self._receiving = self._start(self.receive(reply.master))
             await asyncio.sleep(BEAT_S)
 
     async def _forget_master(self, epoch: int) -> None:

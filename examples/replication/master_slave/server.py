@@ -15,7 +15,7 @@ from pathlib import Path
 import rpcfw
 from examples.background import background, run
 from examples.replication.master_slave.contract import BinaryLogService, FailoverService
-from examples.replication.master_slave.disk import Disk
+from examples.replication.master_slave.disk import LogStore
 from examples.replication.master_slave.failover_service import Arbiter
 from examples.replication.master_slave.options import Options
 from examples.replication.master_slave.replica import Replica
@@ -32,7 +32,7 @@ async def serving(
     options: Options,
     listen: str | None = None,
 ) -> AsyncIterator[Replica]:
-    """Serve one of the servers. An error that it cannot live with, such as one of its disk, ends the block.
+    """Run one of the servers. A fatal error, such as one of its disk, ends the block.
 
     Args:
         address: its own.
@@ -42,7 +42,7 @@ async def serving(
         options: of this server.
         listen: where to listen, if that is not its address.
     """
-    disk = await Disk.open(storage)
+    disk = await LogStore.open(storage)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(disk[0].close)
         others = {

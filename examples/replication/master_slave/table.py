@@ -1,4 +1,4 @@
-"""The data, as changes up to some place in the log have made it, and who waits for one of them."""
+"""The data, as the log's changes up to an index have made it, and calls that wait for an index."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from examples.replication.master_slave.messages import Change
 
 
-class Table:
+class ReplicatedTable:
     """A value for each key.
 
     Attributes:
@@ -37,7 +37,7 @@ class Table:
             _wake(heapq.heappop(self._waiting)[2])
 
     def clear(self) -> None:
-        """Begin anew, for a log that is another one now."""
+        """Forget all: changes that were applied have left the log."""
         self._values, self.applied = {}, 0
 
     async def until(self, index: int) -> None:
@@ -48,7 +48,7 @@ class Table:
             await waiting
 
     def give_up(self) -> None:
-        """Let all go on that wait: the log may get other changes than those."""
+        """Wake all that wait: their changes may never be applied."""
         for _, _, waiting in self._waiting:
             _wake(waiting)
         self._waiting = []

@@ -62,6 +62,6 @@ class ShardedStore:
         return await self.shard(key).delete(key)
 
     async def entries(self, prefix: str = "") -> list[Entry]:
-        """All entries whose keys begin so. Each shard is read at a moment of its own."""
+        """All entries whose keys have this prefix. The shards are not read at the same moment."""
         pages = await asyncio.gather(*(store.entries(prefix) for store in self._stores.values()))
         return sorted((entry for page in pages for entry in page.entries), key=lambda entry: entry.key)

@@ -1,4 +1,4 @@
-"""Which shard a key belongs to: everybody who knows the shards' names comes to the same answer, and asks nobody.
+"""Which shard a key belongs to, computed from the shards' names alone.
 
 Rendezvous hashing, a form of consistent hashing: each shard gets a score from its name and the key, and the highest
 wins. A shard that is added takes keys from all others, and no key moves between these.

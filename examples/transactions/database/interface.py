@@ -54,7 +54,7 @@ class Database(Protocol):
         ...
 
     async def hold(self) -> Held:
-        """Begin a transaction that outlasts the call being served. Who has it has to end it."""
+        """Begin a transaction that outlasts the call being served. The caller has to end it."""
         ...
 
     async def close(self) -> None:

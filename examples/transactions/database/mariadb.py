@@ -25,7 +25,7 @@ from examples.transactions.database.server import (
     Again,
     CommitUnknown,
     Gone,
-    Locked,
+    LockTimeout,
 )
 
 T = TypeVar("T")
@@ -249,7 +249,7 @@ class MariadbSession:
         except pymysql.Error as error:
             code = error.args[0] if error.args else 0
             if code == ER.LOCK_WAIT_TIMEOUT:
-                raise Locked(self.server) from error
+                raise LockTimeout(self.server) from error
             if code in _CONFLICTS:
                 self._broken = Again(
                     f"{self.server} has too many transactions that want the same rows: {error}"

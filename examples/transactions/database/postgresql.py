@@ -24,7 +24,7 @@ from examples.transactions.database.server import (
     Again,
     CommitUnknown,
     Gone,
-    Locked,
+    LockTimeout,
 )
 
 T = TypeVar("T")
@@ -170,7 +170,7 @@ class PostgresqlSession:
         try:
             return self._connection.execute(with_percents(statement).encode(), sent)
         except psycopg.errors.LockNotAvailable as error:
-            raise Locked(self.server) from error
+            raise LockTimeout(self.server) from error
         except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected) as error:
             raise Again(
                 f"{self.server} has too many transactions that want the same rows: {error}"

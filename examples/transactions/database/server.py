@@ -40,7 +40,7 @@ class Gone(Again):
     """The connection is lost, and with it what was not committed."""
 
 
-class Locked(rpcfw.RpcError):
+class LockTimeout(rpcfw.RpcError):
     """Another transaction has kept a lock for too long. This one has had no effect."""
 
     def __init__(self, server: str) -> None:
@@ -227,7 +227,7 @@ class ServerDatabase:
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     def start(self, function: Callable[[_Watch], T], *, ends: bool = False) -> asyncio.Future[T]:
-        """Call a function in a thread. It goes on if who waits for it is cancelled.
+        """Call a function in a thread. It goes on if the caller is cancelled.
 
         Args:
             function: says which session it uses, so that it is not left waiting for the server.
@@ -249,7 +249,7 @@ class ServerDatabase:
     # in a thread
 
     def take(self) -> Session:
-        """A session without a transaction, for one who has a permit."""
+        """A session without a transaction, for a caller with a permit."""
         with contextlib.suppress(IndexError):
             return self._idle.pop()
         session = self._connect()

@@ -101,10 +101,16 @@ class SqliteDatabase:
 
     def _connect(self) -> sqlite3.Connection:
         connection = self._open(self._path)
-        for setting in SETTINGS:
-            connection.execute(f"PRAGMA {setting}").fetchall()
-        for statement in self._schema:
-            connection.execute(statement)
+        try:
+            for setting in SETTINGS:
+                connection.execute(f"PRAGMA {setting}").fetchall()
+            connection.execute("BEGIN IMMEDIATE")  # one sync for all tables
+            for statement in self._schema:
+                connection.execute(statement)
+            connection.execute("COMMIT")
+        except BaseException:
+            connection.close()
+            raise
         return connection
 
     def _close(self) -> None:

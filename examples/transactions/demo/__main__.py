@@ -25,7 +25,7 @@ from examples import piped
 from examples.processes import ServerFailed
 from examples.transactions.demo.figures import Figures, figures
 from examples.transactions.demo.load import measure
-from examples.transactions.demo.processes import Shop
+from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.demo.scenes import SCENES, Scenes, playing
 from examples.transactions.demo.screen import Screen, comparison
 from examples.transactions.shop.servers import SCHEMES, SHOPS, TABLES
@@ -49,12 +49,12 @@ class Findings:
 async def play(
     schemes: Sequence[str], seconds: float, console: Console, database: str = "", coordinators: int = 1
 ) -> Findings:
-    """Play all scenes, and measure. See `Shop` for its databases and coordinators."""
+    """Play all scenes, and measure. See `ShopProcesses` for its databases and coordinators."""
     found = Findings()
     with tempfile.TemporaryDirectory(prefix="rpcfw-transactions-") as folder:
         console.print("starting the shop's four servers ...")
         shop, screen = (
-            Shop(Path(folder), database, coordinators=coordinators, is_recorded=True),
+            ShopProcesses(Path(folder), database, coordinators=coordinators, is_recorded=True),
             Screen(console, schemes, SCENES),
         )
         async with shop.running():
@@ -67,7 +67,7 @@ async def play(
                     found.played[scheme] = scenes
             found.wrong.extend(await shop.wrong())
         console.print(f"\nmeasuring: {len(schemes)} times {2 * seconds:g} s ...")
-        shop = Shop(Path(folder), database, coordinators=coordinators)
+        shop = ShopProcesses(Path(folder), database, coordinators=coordinators)
         async with shop.running():
             for scheme in schemes:
                 apart = await measure(shop, scheme, seconds, is_contended=False)

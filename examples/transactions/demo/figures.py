@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from types import ModuleType
 
 from examples.transactions.demo.load import Pace
-from examples.transactions.demo.recorder import Event
+from examples.transactions.demo.recorder import RecordedEvent
 from examples.transactions.demo.scenes import Scenes
 from examples.transactions.shop.servers import SHOPS
 
@@ -21,10 +21,9 @@ class Figures:
     Attributes:
         calls: between the servers, for one order.
         overhead: those of them that are neither the shop's own nor tell a branch what to do, for each branch.
-        syncs: writes that had to reach a disk, for one order; None where nobody tells.
-        seen: states that others can see between the first and the last one, for an order that is bought; None where
-            nobody looks,
-        seen_failed: and for one that fails at its second step.
+        syncs: writes that had to reach a disk, for one order; None if it was not measured.
+        seen: intermediate states that others can see, for an order that is bought; None if it was not measured.
+        seen_failed: the same for one that fails at its second step.
         locked_ms: how long nobody else can have the products of an order; 0 where they always can, None if unknown.
         blocked_s: the same while the coordinator is away.
         lines: of code that the shop has for this scheme.
@@ -63,11 +62,11 @@ def figures(scenes: Scenes, scheme: str, apart: Pace, together: Pace) -> Figures
     )
 
 
-def _calls(events: Sequence[Event]) -> list[Event]:
+def _calls(events: Sequence[RecordedEvent]) -> list[RecordedEvent]:
     return [event for event in events if event.kind == "call" and event.who != "customer"]
 
 
-def overhead(events: Sequence[Event]) -> float:
+def overhead(events: Sequence[RecordedEvent]) -> float:
     """Calls of the framework for each branch, besides those that tell it what to do: to enlist it, to lock rows."""
     calls = _calls(events)
     branches = sum(call.what == "enlist" for call in calls)
@@ -75,11 +74,11 @@ def overhead(events: Sequence[Event]) -> float:
     return (len(for_branches) - 2) / branches if branches else 0.0  # it is begun and decided once
 
 
-def _between(events: Sequence[Event]) -> int:
+def _between(events: Sequence[RecordedEvent]) -> int:
     return max(0, sum(event.kind == "change" for event in events) - 1)
 
 
-def _held_s(events: Sequence[Event]) -> float:
+def _held_s(events: Sequence[RecordedEvent]) -> float:
     """From the first call of the stock to its last reply."""
     times = [event.at for event in events if event.to == "stock"]
     return max(times) - min(times)

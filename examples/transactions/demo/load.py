@@ -10,7 +10,7 @@ from typing import Any
 
 import rpcfw
 from examples.transactions.context import identified
-from examples.transactions.demo.processes import Shop
+from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.demo.server import STRANGERS
 from examples.transactions.shop.customers import order
 from examples.transactions.shop.servers import QUICK, SHOPS
@@ -38,7 +38,7 @@ class Pace:
     processor_ms: float
 
 
-async def measure(running: Shop, scheme: str, seconds: float, *, is_contended: bool) -> Pace:
+async def measure(running: ShopProcesses, scheme: str, seconds: float, *, is_contended: bool) -> Pace:
     """Let customers buy for some time: all from the same account and the same product, or each their own."""
     loop = asyncio.get_running_loop()
     took: list[float] = []

@@ -17,8 +17,8 @@ import rpcfw
 from examples.processes import ServerProcess, free_ports
 from examples.transactions.contract import Coordinator
 from examples.transactions.database import Database, database_at
-from examples.transactions.demo.recorder import Event, Kind, Recorder
-from examples.transactions.demo.server import CENTS, PIECES, Stage
+from examples.transactions.demo.recorder import Kind, ProcessRecorder, RecordedEvent
+from examples.transactions.demo.server import CENTS, PIECES, CrashControl
 from examples.transactions.messages.contract import Broker
 from examples.transactions.shop.audit import audit
 from examples.transactions.shop.customers import Told
@@ -29,7 +29,7 @@ _FRAME = struct.Struct(">II8s8x")
 """How each page begins in SQLite's write-ahead log: its number, the database's size if it ends a commit, the salt."""
 
 
-class Shop:
+class ShopProcesses:
     """Use it as ``async with shop.running()``.
 
     Args:
@@ -47,7 +47,7 @@ class Shop:
 
     coordinator: Coordinator
     broker: Broker | None
-    recorder: Recorder
+    recorder: ProcessRecorder
 
     def __init__(
         self, folder: Path, database: str = "", *, coordinators: int = 1, is_recorded: bool = False
@@ -59,11 +59,11 @@ class Shop:
         self.urls = {name: urls[name] for name in PARTICIPANTS}
         self.urls["coordinator"] = ",".join(url for name, url in urls.items() if name not in PARTICIPANTS)
         self.told = Told()
-        self._stages = dict(zip(names, ports[len(names) :], strict=True))
+        self._control_ports = dict(zip(names, ports[len(names) :], strict=True))
         files = {name: str(folder / f"{name}.db") for name in names}
         self._places = {name: database.replace("{}", name) for name in names} if database else files
-        if coordinators > 1:  # who has founded a cluster with others cannot join new ones
-            self._places |= {name: str(folder / f"{name} at {self._stages[name]}") for name in several}
+        if coordinators > 1:  # a member of an earlier cluster cannot join a new one
+            self._places |= {name: str(folder / f"{name} at {self._control_ports[name]}") for name in several}
         self._databases: dict[str, Database] = {}
         self._is_file = not database
         self._earlier: set[str] = set()
@@ -76,7 +76,7 @@ class Shop:
         """All servers run. No process is left on leaving, however that comes about."""
         async with contextlib.AsyncExitStack() as stack:
             if self._record is not None:
-                self.recorder = Recorder(
+                self.recorder = ProcessRecorder(
                     "customer", stack.enter_context(self._record.open("ab", buffering=0))
                 )
             for server in self.servers.values():
@@ -96,15 +96,20 @@ class Shop:
         command = ["-m", "examples.transactions.demo.server", name, self._places[name]]
         command += [f"{other}={url}" for other, url in self.urls.items()]
         if self._record is not None:
-            command += ["--stage", f"tcp://127.0.0.1:{self._stages[name]}", "--record", str(self._record)]
+            command += [
+                "--control",
+                f"tcp://127.0.0.1:{self._control_ports[name]}",
+                "--record",
+                str(self._record),
+            ]
         await self.servers[name].launch(command, "ready")
 
     async def die_at(self, who: str, kind: Kind, what: str, nth: int = 1) -> None:
         """Have a recorded server killed at an event that is to come; of several coordinators the one that leads."""
         for name in self._named(who):
             if self.servers[name].state == "up":
-                async with rpcfw.connect(f"tcp://127.0.0.1:{self._stages[name]}") as client:
-                    await client.stub(Stage).die_at(kind, what, nth)
+                async with rpcfw.connect(f"tcp://127.0.0.1:{self._control_ports[name]}") as client:
+                    await client.stub(CrashControl).die_at(kind, what, nth)
 
     async def ended(self, who: str) -> str:
         """Wait until it has ended. Returns the name of its process."""
@@ -119,14 +124,14 @@ class Shop:
     def _named(self, who: str) -> list[str]:
         return [name for name in self.servers if name.partition("-")[0] == who]
 
-    def events(self) -> list[Event]:
+    def events(self) -> list[RecordedEvent]:
         """What was recorded since the last call of this."""
         assert self._record is not None
         with self._record.open("rb") as file:
             file.seek(self._read_bytes)
             lines = file.read()
         self._read_bytes += len(lines)
-        found = msgspec.json.decode(b"[" + b",".join(lines.splitlines()) + b"]", type=list[Event])
+        found = msgspec.json.decode(b"[" + b",".join(lines.splitlines()) + b"]", type=list[RecordedEvent])
         return sorted(found, key=lambda event: event.at)
 
     async def settled(self, besides: str = "") -> None:

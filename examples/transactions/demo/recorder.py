@@ -34,7 +34,7 @@ _RANDOM = re.compile(r"[0-9a-f]{8,16}")
 _LONGEST = 120
 
 
-class Event(msgspec.Struct, frozen=True, omit_defaults=True):
+class RecordedEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     """One thing that happened.
 
     Attributes:
@@ -61,7 +61,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     is_framework: bool = False
 
 
-class Recorder:
+class ProcessRecorder:
     """Writes down what one process does, and ends it where that was asked for.
 
     Args:
@@ -88,12 +88,12 @@ class Recorder:
             self._doom = kind, what, left - 1
             is_killed = left == 1
         if kind != "call" or not is_killed:  # that is not sent any more
-            self._write(Event(time.monotonic(), self._who, kind, what, **more))
+            self._write(RecordedEvent(time.monotonic(), self._who, kind, what, **more))
         if is_killed:
-            self._write(Event(time.monotonic(), self._who, "killed", what))
+            self._write(RecordedEvent(time.monotonic(), self._who, "killed", what))
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def _write(self, event: Event) -> None:
+    def _write(self, event: RecordedEvent) -> None:
         self._file.write(msgspec.json.encode(event) + b"\n")
 
     # what `crash_point` asks of a host
@@ -154,7 +154,7 @@ def _told(who: str, name: str, numbers: tuple[int, ...] | None) -> str:
 class _Calls(rpcfw.Observer):
     sides = frozenset({rpcfw.Side.ATTEMPT})
 
-    def __init__(self, recorder: Recorder, url: str, to: str) -> None:
+    def __init__(self, recorder: ProcessRecorder, url: str, to: str) -> None:
         self._recorder = recorder
         self._url = url
         self._to = to
@@ -213,7 +213,7 @@ def _gid_of(call: rpcfw.Call) -> str:
 class SeenDatabase:
     """A database whose recorder is told what others can see after each local transaction."""
 
-    def __init__(self, database: Database, recorder: Recorder, look: str) -> None:
+    def __init__(self, database: Database, recorder: ProcessRecorder, look: str) -> None:
         self._database = database
         self._recorder = recorder
         self._look = look
@@ -237,7 +237,7 @@ class SeenDatabase:
 
 
 class _SeenHeld:
-    def __init__(self, held: Held, recorder: Recorder, look: str) -> None:
+    def __init__(self, held: Held, recorder: ProcessRecorder, look: str) -> None:
         self._held = held
         self._recorder = recorder
         self._look = look

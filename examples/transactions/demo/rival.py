@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import rpcfw
 from examples.transactions.context import new_gid
-from examples.transactions.demo.processes import Shop
+from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.scheme import BRANCH, GID, Scheme
 from examples.transactions.shop.servers import SCHEMES
 
@@ -25,7 +25,7 @@ class Rival:
         gid: of its transaction.
     """
 
-    def __init__(self, shop: Shop, scheme: str, stock: rpcfw.Client, sku: str) -> None:
+    def __init__(self, shop: ShopProcesses, scheme: str, stock: rpcfw.Client, sku: str) -> None:
         self.gid = new_gid(scheme)
         self._shop = shop
         self._sku = sku

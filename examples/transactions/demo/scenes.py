@@ -15,8 +15,8 @@ import rpcfw
 from examples.consensus.demo.relay import Relay
 from examples.processes import ServerFailed
 from examples.transactions.context import identified
-from examples.transactions.demo.processes import Shop
-from examples.transactions.demo.recorder import Event, Kind
+from examples.transactions.demo.processes import ShopProcesses
+from examples.transactions.demo.recorder import Kind, RecordedEvent
 from examples.transactions.demo.rival import Rival
 from examples.transactions.shop.customers import order
 from examples.transactions.shop.servers import SHOPS, connect_to
@@ -24,7 +24,7 @@ from examples.transactions.shop.servers import SHOPS, connect_to
 OUTAGE_S = 6.0
 """How long the coordinator is away, if that holds up others. Then it takes some time to start."""
 BLOCKED_S = 1.0
-"""Who waits longer than this for a dead coordinator waits for a lock."""
+"""A transaction that waits longer than this for a dead coordinator waits for a lock."""
 PATIENCE_S = 0.5
 """When a customer whose reply is lost gives up."""
 LIMIT_S = 60.0
@@ -53,7 +53,7 @@ class Scene:
     told: str
     told_s: float
     over_s: float
-    events: list[Event]
+    events: list[RecordedEvent]
 
 
 class Scenes:
@@ -64,7 +64,9 @@ class Scenes:
         blocked_s: how long nobody else could have the products of an order while the coordinator was away.
     """
 
-    def __init__(self, shop: Shop, scheme: str, relay: Relay, clients: tuple[rpcfw.Client, ...]) -> None:
+    def __init__(
+        self, shop: ShopProcesses, scheme: str, relay: Relay, clients: tuple[rpcfw.Client, ...]
+    ) -> None:
         self.scenes: dict[str, Scene] = {}
         self.syncs: int | None = None
         self.blocked_s = 0.0
@@ -193,7 +195,7 @@ class Scenes:
 
 
 @contextlib.asynccontextmanager
-async def playing(shop: Shop, scheme: str) -> AsyncIterator[Scenes]:
+async def playing(shop: ShopProcesses, scheme: str) -> AsyncIterator[Scenes]:
     """The scenes of a scheme, in a shop that runs and is recorded."""
     async with contextlib.AsyncExitStack() as stack:
         relay = await stack.enter_async_context(Relay(int(shop.urls["orders"].rpartition(":")[2])))

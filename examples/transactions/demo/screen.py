@@ -20,7 +20,7 @@ _COLUMNS = {
     "syncs": "writes of one order that had to reach a disk",
     "locks ms": "how long nobody else can have the products of an order",
     "blocked s": f"the same while the coordinator is away, for {OUTAGE_S:g} s at most, and starts",
-    "seen": "states in between that others see, of an order that is bought/that comes to nothing",
+    "seen": "states in between that others see, of an order that is bought/that is aborted",
     "p50 ms": f"until a customer is told, with {CUSTOMERS} who have nothing in common",
     "p99 ms": "the same, for the slowest of a hundred",
     "apart /s": "orders of these customers",

@@ -1,8 +1,8 @@
 """One server of the shop, as a process of the demo.
 
-    python -m examples.transactions.demo.server stock DATABASE stock=tcp://... ... [--stage tcp://... --record FILE]
+    python -m examples.transactions.demo.server stock DATABASE stock=tcp://... ... [--control tcp://... --record FILE]
 
-On a stage it is recorded, and ends itself where it is told to.
+With these options it records what it does, and kills itself at an event that `CrashControl.die_at` names.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import uvloop
 
 import rpcfw
 from examples.transactions.database import Tables
-from examples.transactions.demo.recorder import LOOKS, Kind, Recorder, SeenDatabase
+from examples.transactions.demo.recorder import LOOKS, Kind, ProcessRecorder, SeenDatabase
 from examples.transactions.shop import coordinators
 from examples.transactions.shop.servers import open_database, serving
 from rpcfw.crash_points import HOST
@@ -29,11 +29,11 @@ STRANGERS = 32
 """Further products and customers, who have nothing to do with each other."""
 
 
-@rpcfw.service("demo.Stage")
-class Stage:
-    """Tells a server where it is to end."""
+@rpcfw.service("demo.CrashControl")
+class CrashControl:
+    """Has a recorded server kill itself at an event."""
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: ProcessRecorder) -> None:
         self._recorder = recorder
 
     async def die_at(self, kind: Kind, what: str, nth: int) -> None:
@@ -47,13 +47,13 @@ async def serve(options: argparse.Namespace) -> None:
     urls = dict(server.split("=", 1) for server in options.urls)
     who, _, number = name.partition("-")
     connect = rpcfw.connect
-    recorder: Recorder | None = None
+    recorder: ProcessRecorder | None = None
     async with contextlib.AsyncExitStack() as stack:
         if record is not None:
-            recorder = Recorder(who, stack.enter_context(record.open("ab", buffering=0)))
+            recorder = ProcessRecorder(who, stack.enter_context(record.open("ab", buffering=0)))
             HOST.set(recorder)
             connect = recorder.connect({url: other for other, url in urls.items()})
-            await stack.enter_async_context(rpcfw.serve(Stage(recorder), listen=options.stage))
+            await stack.enter_async_context(rpcfw.serve(CrashControl(recorder), listen=options.control))
         if number:
             url, storage = urls[who].split(",")[int(number) - 1], FileStorage(options.database)
             await stack.enter_async_context(coordinators.serving(url, urls, storage, connect=connect))
@@ -85,8 +85,8 @@ def main() -> None:
     parser.add_argument("name")
     parser.add_argument("database", help="as `open_database` takes it")
     parser.add_argument("urls", nargs="+", metavar="NAME=URL")
-    parser.add_argument("--stage", default="", help="where it listens for the place at which it is to end")
-    parser.add_argument("--record", type=Path, help="a file for what it does")
+    parser.add_argument("--control", default="", help="where to serve CrashControl")
+    parser.add_argument("--record", type=Path, help="a file for the events")
     options = parser.parse_args()
     try:
         uvloop.run(serve(options))

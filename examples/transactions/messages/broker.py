@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Any, Self
 
 import rpcfw
-from examples.transactions.coordinator import AWAY, FIRST_PAUSE_S, LONGEST_PAUSE_S, MOST_MESSAGES, PATIENCE
 from examples.transactions.database import Database, Tables
 from examples.transactions.messages import contract
 from examples.transactions.messages.contract import Envelope, Mailbox, Undelivered
+from examples.transactions.messenger import AWAY, FIRST_PAUSE_S, LONGEST_PAUSE_S, MOST_MESSAGES, PATIENCE
 from rpcfw.crash_points import crash_point
 
 TABLES = (

@@ -1,4 +1,4 @@
-"""What the broker and the mailboxes of services ask of each other."""
+"""The services of the broker and of the mailboxes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ LONGEST_BODY = 100_000
 
 
 class Envelope(msgspec.Struct, frozen=True):
-    """A message on its way.
+    """A message in transit.
 
     Attributes:
         id: the same one however often it is sent.
-        topic: by which the broker knows who wants it.
+        topic: by which the broker finds the subscribers.
         body: JSON.
     """
 
@@ -47,7 +47,7 @@ class Undelivered(msgspec.Struct, frozen=True):
 
 @rpcfw.service("transactions.Broker")
 class Broker(Protocol):
-    """Keeps messages on its disk until everybody who wants them has them."""
+    """Keeps messages on its disk until all subscribers have them."""
 
     @rpcfw.idempotent
     async def publish(
@@ -57,7 +57,7 @@ class Broker(Protocol):
 
     @rpcfw.idempotent
     async def prepare(self, message: Envelope, sender: Name) -> None:
-        """Keep a half message. It is delivered if its sender says so; who says nothing is asked."""
+        """Keep a half message. It is delivered if its sender says so; a silent sender is asked."""
 
     @rpcfw.idempotent
     async def settle(self, id: Name, commit: bool) -> None:

@@ -20,11 +20,11 @@ import msgspec
 
 import rpcfw
 from examples.transactions import guard
-from examples.transactions.coordinator import AWAY
 from examples.transactions.database import Database, Tables
 from examples.transactions.guard import Closed, Guard
 from examples.transactions.messages import contract
 from examples.transactions.messages.contract import LONGEST_BODY, MOST_AT_ONCE, Broker, Envelope
+from examples.transactions.messenger import AWAY
 from rpcfw.crash_points import crash_point
 
 _logger = logging.getLogger("examples.transactions")

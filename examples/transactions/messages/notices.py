@@ -1,7 +1,7 @@
 """Best-effort notices: a few attempts to tell somebody, and a list from which they take what they have missed.
 
-For receivers that nobody wants to wait for, such as a partner's server. The sender gives up after its schedule, or when
-it crashes; the receiver compares from time to time, and has each notice once and in the end.
+For receivers that may be away for long, such as a partner's server. The sender gives up after its schedule, or when it
+crashes; the receiver compares from time to time, and so gets each notice once.
 """
 
 from __future__ import annotations

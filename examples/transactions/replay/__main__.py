@@ -19,7 +19,7 @@ import uvloop
 from examples import piped
 from examples.page import as_html
 from examples.processes import ServerFailed
-from examples.transactions.demo.processes import Shop
+from examples.transactions.demo.processes import ShopProcesses
 from examples.transactions.demo.scenes import SCENES, playing
 from examples.transactions.replay.story import LANES, story
 from examples.transactions.shop.servers import SHOPS
@@ -31,7 +31,7 @@ async def record(schemes: Sequence[str]) -> list[dict[str, Any]]:
     """Play all scenes of these schemes."""
     stories = []
     with tempfile.TemporaryDirectory(prefix="rpcfw-transactions-") as folder:
-        shop = Shop(Path(folder), is_recorded=True)
+        shop = ShopProcesses(Path(folder), is_recorded=True)
         async with shop.running():
             for scheme in schemes:
                 async with playing(shop, scheme) as scenes:

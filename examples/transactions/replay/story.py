@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
-from examples.transactions.demo.recorder import Event, Kind
+from examples.transactions.demo.recorder import Kind, RecordedEvent
 from examples.transactions.demo.scenes import Scene
 from examples.transactions.shop.servers import SCHEMES, SHOPS
 
 LANES = ("customer", "orders", "coordinator", "stock", "accounts")
 
 
-class Row(msgspec.Struct, omit_defaults=True):
+class DiagramRow(msgspec.Struct, omit_defaults=True):
     """One row.
 
     Attributes:
@@ -44,12 +44,12 @@ class Row(msgspec.Struct, omit_defaults=True):
     down: tuple[str, ...] = ()
     is_framework: bool = False
 
-    def is_like(self, other: Row) -> bool:
+    def is_like(self, other: DiagramRow) -> bool:
         """Whether the two differ in their time alone."""
         return msgspec.structs.replace(self, at_ms=other.at_ms, times=other.times) == other
 
 
-def rows(events: Iterable[Event], told: str) -> list[Row]:
+def rows(events: Iterable[RecordedEvent], told: str) -> list[DiagramRow]:
     """What happened since the customer's call.
 
     Crash points of a server that follow each other are one row, and so are calls that fail again and again.
@@ -57,9 +57,9 @@ def rows(events: Iterable[Event], told: str) -> list[Row]:
     events = [*itertools.dropwhile(lambda event: event.who != "customer", events)]
     replies = {event.call: event for event in events if event.kind == "reply"}
     down: list[str] = []
-    found: list[Row] = []
+    found: list[DiagramRow] = []
     for event in events:
-        row = Row(
+        row = DiagramRow(
             round(1000 * (event.at - events[0].at), 1),
             event.kind,
             event.who,

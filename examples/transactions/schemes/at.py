@@ -36,7 +36,7 @@ class _Unlocked(Exception):
 
 
 class At(Scheme, schema_name="at"):
-    """Marks a method whose changes are undone if the transaction comes to nothing.
+    """Marks a method whose changes are undone if the transaction is aborted.
 
     The function that it gives to `transact` is called more than once, and changes nothing but its tables.
     """
@@ -45,7 +45,7 @@ class At(Scheme, schema_name="at"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The one who began it decides, or time does."""
+        """The initiator decides, or the timeout."""
         return decide(state, event, commit="forget", abort="undo")
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:

@@ -38,7 +38,7 @@ class Lcn(TwoPhase, schema_name="lcn"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The one who began it decides, or time does."""
+        """The initiator decides, or the timeout."""
         return decide(state, event, commit="commit", abort="rollback")
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:

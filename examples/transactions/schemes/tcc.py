@@ -27,7 +27,7 @@ class Tcc(Scheme, schema_name="tcc"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The one who began it decides, or time does."""
+        """The initiator decides, or the timeout."""
         return decide(state, event, commit="confirm", abort="cancel")
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:

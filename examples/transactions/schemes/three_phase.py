@@ -1,4 +1,4 @@
-"""Three-phase commit: before any branch commits, all know that all can. So who is left can end it without the rest.
+"""Three-phase commit: before any branch commits, all know that all can. So the survivors can end it without the rest.
 
 CanCommit asks for promises, as in two-phase commit. PreCommit says that all have promised, and DoCommit commits. Once
 PreCommit is said, the coordinator decides nothing that the participants may have decided without it: after a crash or
@@ -9,6 +9,7 @@ After Dale Skeen, "Nonblocking commit protocols" (1981).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -61,19 +62,20 @@ class ThreePhase(TwoPhase, schema_name="three_phase"):
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
         """Get the lock, and write a redo record."""
-        is_first = False
+        is_first, served_at = False, 0.0
+        now = asyncio.get_running_loop().time
 
         def called(tables: Tables) -> Any:
-            nonlocal is_first
+            nonlocal is_first, served_at
             known = guard.branches(tables, action.gid)
             if OUTCOME in known:
                 raise Closed
-            is_first = known == {action.branch}
+            is_first, served_at = known == {action.branch}, now()
             return work(tables)
 
         result = await super().run(action, resource, called)
         if is_first:
-            resource.operational.add(action.gid)
+            resource.operational.add(action.gid, served_at)
         return result
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:

@@ -172,7 +172,7 @@ class InDoubt:
             try:
                 now = await self._find()
                 await asyncio.gather(
-                    *map(self._ask, now & before)
+                    *map(self._ask, sorted(now & before))
                 )  # younger ones are most likely about to end
                 before = now
             except Exception:

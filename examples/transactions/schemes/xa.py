@@ -56,7 +56,7 @@ class Xa(Scheme, schema_name="xa"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The one who began it decides, as all calls that gave a result are prepared; or time does."""
+        """The initiator decides, as all calls that gave a result are prepared; or the timeout."""
         if state.outcome == "open":
             match event:
                 case Decide(commit=True):

@@ -1,4 +1,4 @@
-"""Whether the shop's three databases fit together, when all transactions are over."""
+"""Checks that the shop's three databases fit together when all transactions are over."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LEFT = {"undo_records": "gid", "redo_records": "gid", "outbox": "id"}
 
 
 def audit(read: Read, pieces: int, cents: int) -> list[str]:
-    """What does not add up in a shop that began with so many of each product, and so much money in each account."""
+    """What does not add up; empty if all does."""
     orders = read("orders", "SELECT number, owner, sku, quantity, cents, is_confirmed FROM orders")
     wrong = [
         f"order {number} is neither confirmed nor gone"

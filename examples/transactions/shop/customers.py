@@ -24,7 +24,7 @@ class Told:
 
     async def ask(self, coordinator: rpcfw.Client, orders: rpcfw.Client) -> None:
         """Ask for what was unknown, when nothing is in the way."""
-        for number in self.unknown:
+        for number in sorted(self.unknown):
             shop = SHOPS[number.partition("-")[0]]
             has_outcomes = hasattr(shop.Orders, "outcome")  # that is a shop without a coordinator
             asked = orders.stub(shop.Orders) if has_outcomes else coordinator.stub(Coordinator)

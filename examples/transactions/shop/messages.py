@@ -4,7 +4,7 @@
                    stock <- PaymentRefused <- accounts
                    stock -> OrderRefused -> orders
 
-That is a choreographed saga: who refuses sends the message that has the others give back what they took.
+That is a choreographed saga: a service that refuses sends a message by which the others give back what they took.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The shop in the scheme `saga`: products and money change hands at once, and back if the order comes to nothing."""
+"""The shop in the scheme `saga`: products and money change hands at once, and are given back if the order fails."""
 
 from __future__ import annotations
 

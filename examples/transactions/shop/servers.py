@@ -84,7 +84,7 @@ QUICK = rpcfw.ConnectionOptions(attempt_s=1.0, first_backoff_s=0.05, max_backoff
 async def open_database(
     name: str, path: str | Path, *, pieces: int = 1000, cents: int = 100_000, connect: Connect | None = None
 ) -> Database:
-    """The database of a server. A new shop has so many of each product, and its customers so much money.
+    """The database of a server, with its tables. A new one gets the products and accounts of the shop.
 
     Args:
         name: of the server.
@@ -111,7 +111,11 @@ def connect_to(
     connect: Callable[..., rpcfw.Client] = rpcfw.connect,
 ) -> rpcfw.Client:
     """A client of a server, or of several coordinators with commas in between: it follows the one that leads."""
-    cluster = rpcfw.ClusterOptions(routers=[ToLeader()], heartbeat_s=0.5, misses=2) if "," in urls else None
+    cluster = (
+        rpcfw.ClusterOptions(routers=[ToLeader()], heartbeat_s=0.5, max_missed_heartbeats=2)
+        if "," in urls
+        else None
+    )
     return connect(*urls.split(","), middleware=middleware or None, options=QUICK, cluster=cluster)
 
 

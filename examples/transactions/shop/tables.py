@@ -45,13 +45,13 @@ USERS = ("ada", "ben", "carla")
 
 
 def fill_stock(tables: Tables, pieces: int) -> None:
-    """So many of each product, unless the shop has it already."""
+    """Add this number of each product that the shop does not have yet."""
     for sku, price_cents in PRICES.items():
         tables.add("stock", sku=sku, available=pieces, frozen=0, price_cents=price_cents)
 
 
 def fill_accounts(tables: Tables, cents: int) -> None:
-    """So much money for each customer who has no account yet."""
+    """Add an account with this amount for each customer without one."""
     for owner in USERS:
         tables.add("accounts", owner=owner, available=cents, frozen=0)
 

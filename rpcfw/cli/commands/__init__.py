@@ -1,1 +1,1 @@
-"""What each command takes: arguments, options and help. What it does is in the modules above, imported when it runs."""
+"""The arguments, options and help of each command. The modules that do the work are imported when a command runs."""

@@ -1,4 +1,4 @@
-"""`rpcfw bench`: its arguments, options and help."""
+"""The arguments, options and help of `rpcfw bench`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEFAULT_SECONDS = 10.0
 DEFAULT_WARM_UP_S = 1.0
 DEFAULT_IN_FLIGHT = 64
 DEFAULT_BOUND = 10_000
-"""Calls in flight of an open loop: some 50 MB of them."""
+"""The most calls in flight in an open loop. They take about 50 MB."""
 
 
 @asks_server()
@@ -53,7 +53,7 @@ def bench(  # noqa: PLR0913  # an option each
             min=0.001,
             max=1e7,
             metavar="R",
-            help="Begin so many calls a second, whatever happens to those before.",
+            help="Start this number of calls per second, however slow the replies are.",
         ),
     ] = None,
     seconds: Annotated[
@@ -63,11 +63,11 @@ def bench(  # noqa: PLR0913  # an option each
             min=0.001,
             max=1e6,
             metavar="S",
-            help=f"How long calls begin. Default: {DEFAULT_SECONDS:g}, with --calls no limit",
+            help=f"How long new calls start. Default: {DEFAULT_SECONDS:g}, with --calls no limit",
         ),
     ] = None,
     calls: Annotated[
-        int | None, typer.Option("--calls", "-c", min=1, metavar="N", help="Stop after so many calls.")
+        int | None, typer.Option("--calls", "-c", min=1, metavar="N", help="Stop after this number of calls.")
     ] = None,
     warm_up: Annotated[
         float | None,
@@ -76,7 +76,7 @@ def bench(  # noqa: PLR0913  # an option each
             min=0.0,
             max=1e6,
             metavar="S",
-            help=f"Call for so long beforehand, uncounted. Default: {DEFAULT_WARM_UP_S:g}, with --calls 0",
+            help=f"Call for this time first, without counting. Default: {DEFAULT_WARM_UP_S:g}, with --calls 0",
         ),
     ] = None,
     timeout: Annotated[
@@ -103,7 +103,7 @@ def bench(  # noqa: PLR0913  # an option each
         typer.Option(
             "--interface",
             metavar="MODULE:CLASS",
-            help="Call by typed stubs of this interface, which build and read its messages.",
+            help="Call through typed stubs of this interface, so that its messages are built and read.",
         ),
     ] = None,
     args: ArgsOption = None,
@@ -112,18 +112,20 @@ def bench(  # noqa: PLR0913  # an option each
 ) -> None:
     """Put load on a method, and report latencies, rates and errors.
 
-    The method and its arguments are given as to rpcfw call; each call has the same
-    ones. A reply that is a stream is read to its end, or cut off 10 s after the end
-    of --seconds when neither --timeout nor the interface bounds it. Nothing is tried
-    again: one call is one call.
+    The method and its arguments are given as for rpcfw call, and are the same in
+    every call. A streamed reply is read to its end. If neither --timeout nor the
+    interface limits it, it is cut off 10 s after the end of --seconds. Failed calls
+    are not retried.
 
-    --in-flight N is a closed loop: N calls are always in progress, so it shows what
-    a server can do at most. --rate R is an open loop: calls begin on schedule,
-    however slow the replies are, and the latency counts from then, so it shows what
-    clients feel at that rate. What cannot begin, as too many are in flight, is told.
+    --in-flight N is a closed loop: N calls are always in progress, which shows how
+    much a server can do at most. --rate R is an open loop: calls start on schedule
+    however slow the replies are, and latency counts from the scheduled time, which
+    shows what clients experience at that rate. Calls that cannot start, because too
+    many are in flight, are reported.
 
-    Ctrl-C ends it with what was measured so far. The exit code is 1 when no call
-    succeeded, and 4 when the first is refused as all others would be.
+    Ctrl-C ends the load and reports what was measured so far. The exit code is 1 if
+    no call succeeded, and 4 if the server refuses the first call for a reason that
+    applies to all.
 
     Examples:
       rpcfw bench shop.Orders.get order_id=7

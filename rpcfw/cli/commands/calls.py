@@ -1,4 +1,4 @@
-"""`rpcfw call`, `list`, `describe` and `services`: the arguments, options and help of commands that ask servers."""
+"""The arguments, options and help of `rpcfw call`, `list`, `describe` and `services`, which talk to running servers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rpcfw.cli.access import (
     SERVER_PANEL,
     ServerOptions,
     asks_server,
-    with_place,
+    split_url,
 )
 from rpcfw.cli.notation import DEFAULT_REGISTRY
 from rpcfw.cli.options import (
@@ -42,7 +42,7 @@ _LoneServerOption = Annotated[
         *("--endpoint", "-e"),
         **SERVER_PANEL,
         metavar="URL",
-        help="The same; a single server can be asked too.",
+        help="Like --registry; a single server is possible too.",
     ),
 ]
 
@@ -54,10 +54,12 @@ def call(  # noqa: PLR0913  # an option each
     *,
     server: ServerOptions,
     args: ArgsOption = None,
-    stdin: Annotated[bool, typer.Option("--stdin", help="Read that JSON object from stdin.")] = False,
+    stdin: Annotated[
+        bool, typer.Option("--stdin", help="Read the JSON object of --args from stdin.")
+    ] = False,
     raw_input: Annotated[
         bool,
-        typer.Option("--raw-input", help="Send stdin as it is: text in lines, also in quotes, or bytes."),
+        typer.Option("--raw-input", help="Send stdin unchanged: lines of text, even in quotes, or bytes."),
     ] = False,
     timeout: Annotated[
         float | None,
@@ -66,7 +68,7 @@ def call(  # noqa: PLR0913  # an option each
         ),
     ] = None,
     show_metadata: Annotated[
-        bool, typer.Option("--show-metadata", help="Print what comes back beside the reply, on stderr.")
+        bool, typer.Option("--show-metadata", help="Print the metadata of the reply on stderr.")
     ] = False,
     why: Annotated[
         bool,
@@ -77,16 +79,16 @@ def call(  # noqa: PLR0913  # an option each
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Call a method of a running server, which says itself how.
+    """Call a method of a running server. The server's schema says how.
 
-    Values are read as the method declares them: numbers, true or false, text
-    without quotes, JSON for lists and messages. Bytes are text or base64:...;
-    KEY=@FILE takes bytes or JSON from a file. null is None where None is allowed.
+    Values are read by the declared type: numbers, true or false, text without
+    quotes, JSON for lists and messages. Bytes are text or base64:...;
+    KEY=@FILE reads bytes or JSON from a file. null is None where None is allowed.
 
-    A reply that is text is printed as it is, others as JSON; --json prints
-    everything as one line of JSON. A stream is printed as it comes, a line of
-    JSON per item. Where the method takes a stream, items are read from stdin, or
-    from a file by KEY=@FILE: a line each, text as it is, all else as JSON.
+    A reply that is text is printed unchanged, all others as JSON. --json prints
+    everything as one line of JSON. The items of a stream are printed as they
+    arrive, one line of JSON each. If the method takes a stream, its items are read
+    from stdin, or from a file with KEY=@FILE: one per line, as text or as JSON.
 
     Examples:
       rpcfw call Greeter.hello name=Ada
@@ -132,8 +134,8 @@ def list_services(
 ) -> None:
     """List the services of a running server.
 
-    Any server can be asked, whatever it serves, or a registry for all that it
-    lists. rpcfw services shows who serves them.
+    With a registry, list all services in it. rpcfw services shows which servers
+    offer them.
 
     Examples:
       rpcfw list
@@ -167,7 +169,7 @@ def describe(  # noqa: PLR0913  # an option each
 ) -> None:
     """Show the methods of a running server as Python, with documentation and messages.
 
-    The schema, which --schema prints, is the same as plain data.
+    --schema prints the same as plain data.
 
     Examples:
       rpcfw describe shop.Orders
@@ -177,7 +179,7 @@ def describe(  # noqa: PLR0913  # an option each
     with reporting(as_json=json, debug=debug):
         from rpcfw.cli.show import describe as describe_services
 
-        place, names = with_place([name, rest])
+        place, names = split_url([name, rest])
         if len(names) > 1:
             message = f"{names[0]!r} is no URL, such as tcp://127.0.0.1:7000; describe one service at a time"
             raise CommandError(message, Exit.USAGE)
@@ -195,23 +197,25 @@ def services(  # an option each
     ] = None,
     *,
     server: ServerOptions,
-    watch: Annotated[
-        bool, typer.Option("--watch/--once", help="Go on, and show what changes as it does, until Ctrl-C.")
-    ] = False,
+    watch: Annotated[bool, typer.Option("--watch/--once", help="Keep showing changes until Ctrl-C.")] = False,
     timeout: Annotated[
         float,
         typer.Option(
-            "--timeout", min=0.001, max=600, metavar="SECONDS", help="How long registry and servers may take."
+            "--timeout",
+            min=0.001,
+            max=600,
+            metavar="SECONDS",
+            help="Time limit for the registry and for each server.",
         ),
     ] = 2.0,
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Show who provides what: the servers in a registry, and how they do.
+    """Show the servers in a registry, with their services and their state.
 
-    Each server is asked itself: whether it does well, how many calls it is
-    running, how much its event loop lags. One that cannot be reached is shown
-    with the reason. With --json it is one document; with --watch one a line.
+    Each server is asked for its health, the number of calls in progress and the lag
+    of its event loop. If a server cannot be reached, the reason is shown. --json
+    prints one document, with --watch one per line.
 
     Examples:
       rpcfw services
@@ -221,6 +225,6 @@ def services(  # an option each
     with reporting(as_json=json, debug=debug):
         from rpcfw.cli.services import show, watch_on
 
-        place, wanted = with_place(names or ())
+        place, wanted = split_url(names or ())
         access = server.access(place, prefers_registry=True)
         (watch_on if watch else show)(access, wanted, as_json=json, timeout_s=timeout)

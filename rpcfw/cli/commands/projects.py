@@ -1,4 +1,4 @@
-"""`rpcfw new`, `gen` and `check`: the arguments, options and help of commands that work on files."""
+"""The arguments, options and help of `rpcfw new`, `gen` and `check`, which work on files."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from rpcfw.cli.output import reporting
 
 def new(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Of the folder and, in capitals, of the service.")
+        str, typer.Argument(metavar="NAME", help="Name of the folder and, capitalised, of the service.")
     ],
     debug: DebugOption = False,
 ) -> None:
-    """Make a small project that runs at once: interface, server, client, tests.
+    """Create a small project that runs as it is: interface, server, client, tests.
 
-    Files that are there already are never overwritten.
+    Existing files are never overwritten.
 
     Examples:
       rpcfw new greeter
@@ -51,9 +51,9 @@ def gen(  # noqa: PLR0913  # an option each
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Write client stubs, async and blocking, and server skeletons for interfaces.
+    """Generate client stubs, async and blocking, and server skeletons for interfaces.
 
-    Commit what is written; gen --check in CI tells when it is stale.
+    Commit the generated files. In CI, gen --check fails if they are stale.
 
     Examples:
       rpcfw gen shop.contract -o shop/stubs
@@ -78,9 +78,9 @@ def check(
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Tell what changed between two versions of interfaces, and what of it breaks.
+    """Compare two versions of interfaces, and show which changes break compatibility.
 
-    A change is safe when old and new clients understand old and new servers.
+    A change is safe if old and new clients work with old and new servers.
 
     Examples:
       rpcfw check released.json shop.contract

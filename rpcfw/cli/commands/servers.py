@@ -1,4 +1,4 @@
-"""`rpcfw run` and `rpcfw registry`: the arguments, options and help of commands that serve."""
+"""The arguments, options and help of `rpcfw run` and `rpcfw registry`, which serve."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rpcfw.cli.options import DebugOption
 from rpcfw.cli.output import CommandError, Exit, reporting
 
 DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
-"""Where `rpcfw registry` listens unless told otherwise."""
+"""Where `rpcfw registry` listens by default."""
 
 
 def run(  # noqa: PLR0913  # an option each
@@ -27,7 +27,7 @@ def run(  # noqa: PLR0913  # an option each
             "--listen",
             "-l",
             metavar="URL",
-            help=f"Where to listen; may be repeated. Default: what the server says, or {DEFAULT_ENDPOINT}",
+            help=f"Where to listen; may be repeated. Default: the server's own setting, or {DEFAULT_ENDPOINT}",
         ),
     ] = None,
     workers: Annotated[
@@ -41,7 +41,7 @@ def run(  # noqa: PLR0913  # an option each
         typer.Option(
             min=0.0,
             metavar="SECONDS",
-            help="How long calls may take to end after SIGTERM. Default: what the server says, or 10",
+            help="How long calls may take to end after SIGTERM. Default: the server's own setting, or 10",
         ),
     ] = None,
     uvloop: Annotated[
@@ -53,7 +53,7 @@ def run(  # noqa: PLR0913  # an option each
             "--register",
             "-r",
             metavar="URL",
-            help="A registry to be found by, such as zeroconf:// or etcd://HOST:2379; may be repeated.",
+            help="A registry to register at, such as zeroconf:// or etcd://HOST:2379; may be repeated.",
         ),
     ] = None,
     advertise: Annotated[
@@ -61,7 +61,7 @@ def run(  # noqa: PLR0913  # an option each
         typer.Option(
             "--advertise",
             metavar="URL",
-            help="Where clients reach it, if not where it listens; may be repeated.",
+            help="The endpoint for clients, if it differs from --listen; may be repeated.",
         ),
     ] = None,
     weight: Annotated[
@@ -79,31 +79,31 @@ def run(  # noqa: PLR0913  # an option each
     ] = "",
     reload: Annotated[
         bool,
-        typer.Option("--reload", help="Start again when a file of the module changes. Not in production."),
+        typer.Option("--reload", help="Restart when a source file changes. Not in production."),
     ] = False,
     debug: DebugOption = False,
 ) -> None:
     """Serve what a file or module defines.
 
-    The thing after the colon is a decorated class, an instance, a list of
-    these, a rpcfw.Server, or a function without parameters (async or not) that
-    returns one of them. Without it, the rpcfw.Server at the top level of the
-    module is served, or every service class that it defines if it has none.
+    After a colon, name a decorated class, an instance, a list of these, a
+    rpcfw.Server, or a function without parameters (async or not) that returns one
+    of them. Without a name, the rpcfw.Server at the top level of the module is
+    served or, if it has none, every service class that the module defines.
 
     A server keeps its middleware, limits and endpoints. --listen, --grace and
-    --dev come before what it says itself.
+    --dev override its own settings.
 
     An implementation that is an async context manager is entered before the
-    first call and left after the last, in each worker. A function under
-    @contextlib.asynccontextmanager may yield what is to be served.
+    first call and left after the last, in each worker. A function decorated with
+    @contextlib.asynccontextmanager may yield what to serve.
 
-    SIGTERM or Ctrl-C drains: calls in progress end, new ones go elsewhere. A
-    second one ends at once. --workers N starts N processes on one port, and
-    again what crashes.
+    SIGTERM or Ctrl-C drains the server: calls in progress end, and clients send new
+    ones elsewhere. A second signal ends it at once. --workers N starts N processes
+    on one port, and restarts those that crash.
 
-    With --register clients find the server by the names of its services. It is
-    registered when it takes calls, all workers as one, and taken off the list
-    before it drains.
+    With --register, clients find the server by the names of its services. It
+    registers once it accepts calls, and unregisters before it drains. Workers are
+    registered as one server.
 
     Examples:
       rpcfw run app.py
@@ -114,12 +114,14 @@ def run(  # noqa: PLR0913  # an option each
       rpcfw run app.py --listen 'tls://0.0.0.0:7443?cert=my.pem&key=my.key'
     """
     with reporting(debug=debug):
-        from rpcfw.cli.places import PlaceOptions, labels_of
+        from rpcfw.cli.registrations import RegistrationOptions, labels_of
         from rpcfw.cli.run import RunOptions
         from rpcfw.cli.run import run as run_here
 
-        place = PlaceOptions(register or (), advertise or (), weight, labels_of(label or ()), probes)
-        chosen = RunOptions(target, listen or [], grace, dev, uvloop, debug, place, metrics, reload)
+        registration = RegistrationOptions(
+            register or (), advertise or (), weight, labels_of(label or ()), probes
+        )
+        chosen = RunOptions(target, listen or [], grace, dev, uvloop, debug, registration, metrics, reload)
         if reload and workers > 1:
             raise CommandError("--reload is for one process: leave out --workers", Exit.USAGE)
         if workers == 1 and not reload:
@@ -142,33 +144,39 @@ def registry(  # an option each
     lease: Annotated[
         float,
         typer.Option(
-            min=0.1, max=86_400, metavar="SECONDS", help="How long a registration outlives its server."
+            min=0.1,
+            max=86_400,
+            metavar="SECONDS",
+            help="When registrations expire if their server does not renew them.",
         ),
     ] = 10.0,
     peers: Annotated[
         str,
         typer.Option(
             metavar="HOST:PORT,...",
-            help="Be one of these registries, which agree: the same list at each of them, three or five.",
+            help="Replicate the registry: the addresses of all members, three or five, the same list at each.",
         ),
     ] = "",
     data: Annotated[
-        str, typer.Option(metavar="FOLDER", help="With --peers: what this one keeps, in a folder of its own.")
+        str, typer.Option(metavar="FOLDER", help="With --peers: the data folder of this member.")
     ] = "",
     advertise: Annotated[
-        str, typer.Option(metavar="URL", help="With --peers: which of them this is, if not where it listens.")
+        str,
+        typer.Option(
+            metavar="URL", help="With --peers: the address of this member, if it differs from --listen."
+        ),
     ] = "",
     debug: DebugOption = False,
 ) -> None:
-    """Serve rpcfw's own registry, at which servers register and clients find them.
+    """Serve rpcfw's own registry, where servers register and clients find them.
 
-    Alone it keeps nothing on disk. When it was away, calls go on, and servers
-    register again as soon as it is back.
+    A single registry keeps nothing on disk. While it is down, calls continue, and
+    servers register again as soon as it is back.
 
-    With --peers, three of them are one registry: each knows all, a name has one
-    owner, and any one may be away. Servers and clients name all three.
+    With --peers, three or five registries act as one: any of them answers for all,
+    a name has one owner, and a minority may fail. Servers and clients name all.
 
-    SIGTERM or Ctrl-C ends it, as it does rpcfw run.
+    SIGTERM or Ctrl-C ends it, as for rpcfw run.
 
     Examples:
       rpcfw registry

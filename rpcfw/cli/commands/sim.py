@@ -1,6 +1,6 @@
-"""`rpcfw sim`: the arguments, options and help of the commands that play simulated scenarios.
+"""The arguments, options and help of `rpcfw sim`, which runs simulated scenarios.
 
-What they do is in `rpcfw.cli.scenarios`, imported when one runs, so that help and completion are quick.
+`rpcfw.cli.scenarios` does the work. It is imported when a scenario runs, so that help and completion stay fast.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DEFAULT_SEEDS = 100
 
 app = typer.Typer(
     cls=Group,
-    help="Play scenarios on a simulated cluster, in virtual time, with many seeds or with one.",
+    help="Run scenarios on a simulated cluster, in virtual time, with many seeds or with one.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
 )
@@ -26,7 +26,7 @@ app = typer.Typer(
 
 @app.callback()
 def options() -> None:
-    """Keeps `run` a command of its own, though it is the only one; the help is that of `app`."""
+    """With a callback, `run` stays a subcommand although it is the only one. The help text is that of `app`."""
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
@@ -40,10 +40,10 @@ def run(  # noqa: PLR0913  # an option each
     ],
     seeds: Annotated[
         int | None,
-        typer.Option("--seeds", min=1, metavar="N", help=f"How many seeds. Default: {DEFAULT_SEEDS}"),
+        typer.Option("--seeds", min=1, metavar="N", help=f"Number of seeds. Default: {DEFAULT_SEEDS}"),
     ] = None,
     first: Annotated[
-        int | None, typer.Option("--first", metavar="SEED", help="The first one. Default: 0")
+        int | None, typer.Option("--first", metavar="SEED", help="The first seed. Default: 0")
     ] = None,
     jobs: Annotated[
         int | None,
@@ -55,12 +55,12 @@ def run(  # noqa: PLR0913  # an option each
             "--limit",
             min=0.001,
             metavar="SECONDS",
-            help="Real seconds that one seed may take before it has failed. Default: 300",
+            help="Real seconds after which a seed counts as failed. Default: 300",
         ),
     ] = None,
     seed: Annotated[
         int | None,
-        typer.Option("--seed", metavar="SEED", help="Play this one only, here, and show what happens."),
+        typer.Option("--seed", metavar="SEED", help="Replay this seed only, and show what happened."),
     ] = None,
     trace: Annotated[
         bool, typer.Option("--trace", help="With --seed: print the whole timeline, even if it passes.")
@@ -72,14 +72,14 @@ def run(  # noqa: PLR0913  # an option each
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Play a scenario with many seeds, or replay one of them.
+    """Run a scenario with many seeds, or replay one of them.
 
-    A scenario is an async function that takes a Simulation of rpcfw.testing, sets
-    up hosts, lets things go wrong, and asserts what must hold. The same seed gives
+    A scenario is an async function that takes a Simulation of rpcfw.testing. It
+    sets up hosts, injects faults, and asserts what must hold. The same seed gives
     the same run, in every process.
 
-    Seeds that fail are listed, each with the command that replays it, and the
-    exit code is 1. A replay that fails prints the end of its timeline.
+    Failing seeds are listed, each with the command that replays it, and the exit
+    code is 1. A failing replay prints the end of its timeline.
 
     Examples:
       rpcfw sim run shop.py:partition --seeds 1000 --jobs 2

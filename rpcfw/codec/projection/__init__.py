@@ -1,9 +1,8 @@
-"""What may leave the process of a value: that which its declared type names, and no more.
+"""Projections: reduce a value to what its declared type allows to be sent.
 
-An encoder goes by the value, and would send all fields of whatever stands there: those of a database row that derives
-from the declared `User`, its password among them. So each declared type has a projection. It first looks whether every
-object stands where its own class is declared, which is all that the common case pays for; only otherwise is the value
-reduced, to plain values by the names of the declared fields.
+Encoders send all fields of an object. If a database row derives from the declared `User`, that would include its
+password. So each declared type has a projection. It first checks whether all objects are exactly of the declared
+classes, which is fast and usually the case. Otherwise the value is reduced to plain values with the declared fields.
 """
 
 from rpcfw.codec.projection.maker import projection_of

@@ -1,4 +1,4 @@
-"""Lists, sets, tuples and dicts, by what they hold."""
+"""Projections of lists, sets, tuples and dicts."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from rpcfw.codec.projection.projection import (
 )
 
 Make = Callable[[Any], Projection]
-"""Gives the projection of a type, which may still be in the making."""
+"""Returns the projection of a type. It may not be complete yet."""
 
 
 def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Make the projection of lists, sets and tuples of any length."""
+    """Complete the projection of lists, sets, and tuples of any length."""
     made.form = "array"
     look: Look | None = None
     made.reduce = _items_of
@@ -36,7 +36,10 @@ def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def _look_at_items(item: Projection) -> Look:
-    """Look at what a collection holds; where that is one class with nothing to look at inside, quickly."""
+    """Make the check for the items of a collection.
+
+    It is faster if all have to be of one class without nested objects.
+    """
     looks, only = item.looks, item.only
 
     def look_at_class(items: Iterable[Any]) -> bool:
@@ -56,7 +59,7 @@ def _look_at_items(item: Projection) -> Look:
 
 
 def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Make the projection of tuples of declared length."""
+    """Complete the projection of tuples with a fixed length."""
     made.form = "array"
     parts = [(place, of(part)) for place, part in enumerate(arguments) if holds_messages(part)]
 
@@ -74,7 +77,7 @@ def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Make the projection of dicts."""
+    """Complete the projection of dicts."""
     made.form = "map"
     look: Look | None = None
     made.reduce = _map_of

@@ -1,4 +1,4 @@
-"""Projections are made of a type's parts, once for all plans that need them."""
+"""Making projections, once for each type."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from rpcfw.codec.projection.collections import fill_array, fill_map, fill_tuple
 from rpcfw.codec.projection.projection import Everything, Projection
 from rpcfw.codec.projection.records import fill_class
 from rpcfw.codec.projection.unions import fill_union
-from rpcfw.codec.structure import ARRAYS, MAPS, SCALARS, bare, is_union, sort_of
+from rpcfw.codec.structure import LISTS, SCALARS, bare, is_union, sort_of
+from rpcfw.hints import MAPS
 
 _known: dict[Any, Projection] = {}
 _MOST_KNOWN = 4096
 
 
 def projection_of(declared: Any) -> Projection:
-    """The projection of a declared type. Those of equal types are one."""
+    """The projection of a declared type. Equal types share one."""
     maker = _Maker()
     made = maker.of(declared)
     if len(_known) + len(maker.made) > _MOST_KNOWN:
@@ -25,17 +26,17 @@ def projection_of(declared: Any) -> Projection:
 
 
 class _Maker:
-    """Makes projections, which others see once they are whole: several threads may need the same."""
+    """Makes projections. Other threads see them only when they are complete."""
 
     def __init__(self) -> None:
         self.made: dict[Any, Projection] = {}
 
     def of(self, declared: Any) -> Projection:
-        """That of one type, which may be in the making: a type may hold itself."""
+        """The projection of a type. It may not be complete yet, since types may be recursive."""
         declared = bare(declared)
         try:
             known = _known.get(declared) or self.made.get(declared)
-        except TypeError:  # what stands in an Annotated may be anything
+        except TypeError:  # not hashable, because the metadata of an Annotated may be any object
             return _fill(Projection(), declared, self)
         if known is None:
             known = self.made[declared] = Projection()
@@ -55,7 +56,7 @@ def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
         fill_union(made, [maker.of(argument) for argument in arguments])
     elif target is tuple and arguments and Ellipsis not in arguments:
         fill_tuple(made, arguments, maker.of)
-    elif target is tuple or target in ARRAYS:
+    elif target is tuple or target in LISTS:
         fill_array(made, arguments, maker.of)
     elif target in MAPS:
         fill_map(made, arguments, maker.of)

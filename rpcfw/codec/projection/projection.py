@@ -1,4 +1,4 @@
-"""A declared type as an encoder sees it: which values may be encoded as they are, and what becomes of all others."""
+"""The projection of a declared type: which values can be encoded directly, and how all others are reduced."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ from rpcfw.codec.problems import PlacedError
 from rpcfw.codec.structure import SCALARS, parts_of, sort_of
 
 Look = Callable[[Any], bool]
-"""Whether all that a value holds is of the classes that are declared there."""
+"""Checks whether all objects in a value are of the declared classes."""
 
 
 class Projection:
-    """How the values of one declared type are sent.
+    """Decides how values of one declared type are sent.
 
     Attributes:
-        looks: the classes whose values may be encoded as they are, with what looks inside, None where nothing need be.
-        reduce: makes the plain value that the type allows of any other. Raises PlacedError.
-        form: what the values are on the wire, as far as a union has to know.
-        items: the one class of which a list holds instances that may be encoded as they are, if it is so simple.
-        rows: of a class that holds but one such list: how to get it, and the class of its items.
-        constants: fields that have one of few values, by which members of a union are told apart.
+        looks: the classes whose values can be encoded directly if a check succeeds; None in place of a check if none is
+            needed.
+        reduce: converts any other value to a plain one that the type allows. Raises PlacedError.
+        form: the kind of the values on the wire, for unions.
+        items: the class of a list's items, if the list needs no other check than that.
+        rows: for a class with one such list: how to get the list, and the class of its items.
+        constants: fields with a fixed set of values, by which members of a union are told apart.
         names: the fields of a message class.
     """
 
@@ -38,7 +39,7 @@ class Projection:
 
     @property
     def only(self) -> type | None:
-        """The one class that may be encoded as it is, if there is one and nothing in it need be looked at."""
+        """The class that can be encoded directly without a check, if there is exactly one."""
         return (
             next((cls for cls, look in self.looks.items() if look is None), None)
             if len(self.looks) == 1
@@ -47,51 +48,51 @@ class Projection:
 
     @property
     def is_open(self) -> bool:
-        """Whether the type allows anything."""
+        """Whether the type allows any value."""
         return isinstance(self.looks, Everything)
 
     def passes(self, value: Any) -> bool:
-        """Whether a value may be encoded as it is."""
+        """Whether a value can be encoded directly."""
         look = self.looks.get(type(value), refuse)
         return look is None or look(value)
 
 
 class Everything(dict[type, Any]):
-    """Looks of a type that allows anything."""
+    """The checks of a type that allows any value."""
 
     def get(self, key: type, default: Any = None) -> None:
-        """Nothing need be looked at."""
+        """No check is needed."""
 
 
 def refuse(value: Any) -> bool:
-    """The look that finds a class which is not declared there."""
+    """The check for a class that is not declared. It always fails."""
     return False
 
 
 def mismatch(expected: str, value: Any) -> PlacedError:
-    """What to raise for a value that is none of its declared type."""
+    """The error for a value that does not fit its declared type."""
     return PlacedError(f"expected {expected}, got {type(value).__name__}")
 
 
 _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
-"""Values without parts."""
+"""Classes of scalars."""
 
 
 def holds_messages(declared: Any) -> bool:
-    """Whether values of a type may hold objects of message classes."""
+    """Whether a type contains message classes."""
     return any(sort_of(get_origin(part) or part) for part in parts_of(declared))
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:
-    """A value as far as its type allows. One without parts hides nothing: whether it fits is for the receiver to say.
+    """Reduce a value to what its type allows. Scalars are returned as they are, and the receiver checks them.
 
     Args:
-        part: the projection of its type.
+        part: the projection of the type.
         value: the value.
-        step: leads to it from what holds it, for errors.
+        step: the step from the containing object to the value, for errors.
 
     Raises:
-        PlacedError: it holds more than can be told from the type.
+        PlacedError: the value does not fit the type, so it is unclear what may be sent.
     """
     if isinstance(value, _SINGLE) or part.passes(value):
         return value
@@ -102,21 +103,20 @@ def reduced(part: Projection, value: Any, step: str = "") -> Any:
 
 
 Part = tuple[Callable[[Any], Any], Projection]
-"""How to get a part of a value, and the projection of its type."""
+"""A function that gets a part of a value, and the projection of the part's type."""
 
 
 def look_at(parts: Sequence[Part]) -> Look:
-    """Look at some parts of a value."""
+    """Make the check for several parts of a value."""
 
     def look(value: Any) -> bool:
         for get, part in parts:
             try:
                 inside = get(value)
-            except (AttributeError, KeyError):  # left out
+            except (AttributeError, KeyError):  # the field is not set
                 continue
-            inner = part.looks.get(
-                type(inside), refuse
-            )  # as in `passes`: a call less for each level of a deep value
+            # the code of `passes`, to save a function call for each level
+            inner = part.looks.get(type(inside), refuse)
             if inner is not None and not inner(inside):
                 return False
         return True

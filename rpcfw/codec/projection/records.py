@@ -1,4 +1,4 @@
-"""Message classes: of whatever stands where one is declared, only its fields are sent."""
+"""Projections of message classes: only the declared fields are sent, whatever the class of the object."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from rpcfw.codec.structure import Field, Sort, bare, fields_of, sort_of
 
 
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
-    """Make the projection of a message class.
+    """Complete the projection of a message class.
 
-    Its looks come first, as a field may be of the class itself or of a union with it.
+    The checks are set first, as a field may refer to the class itself.
     """
     sort, fields = sort_of(cls), fields_of(declared)
     if getattr(cls, "__pydantic_root_model__", False):
@@ -63,7 +63,7 @@ def _look_at_entries(names: frozenset[str], parts: Sequence[Part]) -> Look:
 
 
 class _Record:
-    """Reduces what stands where a message class is declared to the fields of that class."""
+    """Reduces an object to the fields of the declared message class."""
 
     __slots__ = (
         "_cls",
@@ -94,7 +94,7 @@ class _Record:
         self.constants |= {name: (value,) for name, value in self._tag.items()}
 
     def reduce(self, value: Any) -> Any:
-        """The fields by name, or in order for a class that travels as an array."""
+        """The fields by name, or in order if the class is sent as an array."""
         if self._sort == "model" and isinstance(value, self._cls):
             return self._reduce_model(value)
         given = self._read(value)
@@ -109,7 +109,7 @@ class _Record:
         return {**self._tag, **given} if self._tag else given
 
     def _reduce_model(self, value: Any) -> Any:
-        """The fields as pydantic writes them: a serializer may give them, or all of the model, another form."""
+        """The fields as pydantic serializes them. A serializer may change the form of a field or of the whole model."""
         packed = packer_of(self._cls)(value)
         if not isinstance(packed, dict):
             return packed
@@ -131,14 +131,13 @@ class _Record:
         given = {}
         for field in self._fields:
             part = getattr(value, field.attribute, _ABSENT)
-            if part is not _ABSENT and (
-                part is not msgspec.UNSET or self.is_array
-            ):  # no place can be left out
+            # an array needs a value at every position
+            if part is not _ABSENT and (part is not msgspec.UNSET or self.is_array):
                 given[field.name] = part
         return given
 
     def _read_foreign(self, value: Any) -> dict[str, Any] | None:
-        """The fields of what is no object of the class; None where it has attributes like one."""
+        """The fields of an object that is no instance of the class; None if it lacks them."""
         cls, fields = self._cls, self._fields
         if isinstance(value, Mapping):
             if self._keeps_more:

@@ -1,4 +1,4 @@
-"""Unions: the member that a value belongs to decides what is sent of it."""
+"""Projections of unions: a value is reduced as the member to which it belongs."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from rpcfw.codec.structure import sort_of
 
 
 def fill_union(made: Projection, members: Sequence[Projection]) -> None:
-    """Make the projection of a union from those of its members."""
-    if any(member.is_open for member in members):  # Any | None
+    """Complete the projection of a union from those of its members."""
+    if any(member.is_open for member in members):  # such as Any | None
         made.looks = Everything()
         return
     made.form = next((member for member in members if member.form != "value"), made).form
@@ -32,9 +32,9 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
 
 
 def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
-    """The member that a map, or an object of another class, stands for: it has the right constants, if any does.
+    """The member to which a map, or an object of another class, belongs. If members have constants, these decide.
 
-    A map may leave out those with a default. Then it stands for the member that knows most of its keys.
+    A map may lack fields with a default. Then it belongs to the member that has most of its keys.
     """
     maps = [member for member in members if member.form == "map"]
     is_map = isinstance(value, Mapping)

@@ -1,8 +1,8 @@
-"""rpcfw's own registry on several machines that agree by Raft: one of them may be away and nothing is lost.
+"""rpcfw's own registry on several machines, replicated by Raft: it survives the loss of a minority of them.
 
     rpcfw.naming.replicated.serve("tcp://10.0.0.5:7400", peers=[...], data="/var/lib/registry")
 
-Clients and servers use it as they do a registry that is alone. `rpcfw_raft` is imported here and nowhere else.
+Clients and servers use it like a single registry. This is the only package of rpcfw that imports `rpcfw_raft`.
 """
 
 from rpcfw.naming.replicated.serving import serve

@@ -1,4 +1,4 @@
-"""The time of a replicated registry, which goes on over the deaths of its members."""
+"""The clock of a replicated registry, which continues when members fail."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import math
 
 
 class RegistryClock:
-    """Seconds since the registry's first leader began, as this member knows them.
+    """Seconds since the registry's first leader started, as this member estimates them.
 
-    What somebody has said of the time is a lower bound when it arrives. So the latest of all counts, and this clock is
-    never ahead of the leader's by more than their clocks drift apart.
+    A time in a message is a lower bound when the message arrives, so the highest one counts. This clock is ahead of the
+    leader's by no more than their drift.
     """
 
     def __init__(self) -> None:
         self._ahead_s = -math.inf
 
-    def hear(self, time: float) -> None:
-        """So late it was when this was said."""
+    def update(self, time: float) -> None:
+        """Take in the time that a message has."""
         self._ahead_s = max(self._ahead_s, time - asyncio.get_running_loop().time())
 
     def now(self) -> float:
-        """So late it is; 0 when nobody has said anything."""
+        """The current time; 0 before the first message."""
         return max(0.0, asyncio.get_running_loop().time() + self._ahead_s)

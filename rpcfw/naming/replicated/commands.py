@@ -1,7 +1,7 @@
-"""What stands in the log of a replicated registry: each change that was asked for, and the moment of it.
+"""The commands in the log of a replicated registry. Each is one change, with its time.
 
-Members read what others have written, older versions of rpcfw among them. So a field may come with a default, and a
-change that old members must not pass over gets a new `FORMAT`, which every leader tells before anything else.
+Members with an older version of rpcfw read them too. So a new field needs a default, and a change that old members must
+not ignore needs a new `FORMAT`, which every leader logs first.
 """
 
 from __future__ import annotations
@@ -11,29 +11,29 @@ from typing import TypeAlias
 import msgspec
 
 from rpcfw.naming.interface import Claim
-from rpcfw.naming.table import Bounds
+from rpcfw.naming.limits import RegistryLimits
 
 FORMAT = 1
 
 
 class Lead(msgspec.Struct, frozen=True, tag="lead"):
-    """A new leader begins, and what was chosen for it holds from now on.
+    """The first command of each leader. Its settings apply from now on.
 
     Attributes:
-        at: the time of the registry, in seconds since its first leader began.
-        lease_s: how long a registration outlives its server.
-        bounds: what the registry takes upon itself.
-        format: of the commands that follow.
+        at: the registry's time, in seconds since its first leader started.
+        lease_s: length of a lease, in seconds.
+        bounds: the limits of the registry.
+        format: the format of the following commands.
     """
 
     at: float
     lease_s: float
-    bounds: Bounds
+    bounds: RegistryLimits
     format: int = 0
 
 
 class Register(msgspec.Struct, frozen=True, tag="register"):
-    """Keep exactly this under a lease; see `NameService.register`. `client` is who asks."""
+    """Keep exactly this under a lease; see `NameService.register`."""
 
     at: float
     client: str
@@ -44,7 +44,7 @@ class Register(msgspec.Struct, frozen=True, tag="register"):
 
 
 class Renew(msgspec.Struct, frozen=True, tag="renew"):
-    """Put back what a lease has declared, where who had taken its place has gone. Most renewals need no command."""
+    """Restore registrations of a lease that a process, now gone, had taken over. Other renewals are not logged."""
 
     at: float
     lease: str
@@ -52,13 +52,13 @@ class Renew(msgspec.Struct, frozen=True, tag="renew"):
 
 
 class Expire(msgspec.Struct, frozen=True, tag="expire"):
-    """The leader has heard nothing of these leases for too long."""
+    """Remove leases that were not renewed in time."""
 
     leases: list[str]
 
 
 class Unbind(msgspec.Struct, frozen=True, tag="unbind"):
-    """Take a name from a lease, if it is still the claim with this number that holds it."""
+    """Remove a name, if the claim with this number still holds it."""
 
     name: str
     lease: str
@@ -72,12 +72,12 @@ _decoder = msgspec.msgpack.Decoder(Command)
 
 
 def encode(command: Command) -> bytes:
-    """A command as the log has it."""
+    """Encode a command for the log."""
     return _encoder.encode(command)
 
 
 def decode(data: bytes) -> Command:
-    """Read an entry of the log. Raises ValueError."""
+    """Decode an entry of the log. Raises ValueError."""
     try:
         command: Command = _decoder.decode(data)
     except msgspec.MsgspecError as error:

@@ -1,6 +1,6 @@
-"""What the members of a replicated registry ask their leader, on behalf of clients that have asked them.
+"""The service that the leader of a replicated registry offers to the other members, for their clients' requests.
 
-Clients need not know of a leader: they speak `NameService` to any member, as to a registry that is alone.
+Clients do not use it: they call `NameService` at any member. The names and fields here are part of the protocol.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rpcfw.naming.interface import Claim, Granted
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Request:
-    """What a client has asked a member to keep; see `NameService.register`. `client` is who that is."""
+    """A client's request to register; see `NameService.register`."""
 
     client: str
     lease: str
@@ -25,7 +25,7 @@ class Request:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Renewal:
-    """A lease that a client has renewed; see `NameService.renew`."""
+    """A client's renewal of a lease; see `NameService.renew`."""
 
     lease: str
     number: int
@@ -33,11 +33,11 @@ class Renewal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Position:
-    """How far the registry has come.
+    """The end of the log.
 
     Attributes:
-        count: the number of commands that a member must have applied to know all that was confirmed to anybody.
-        clock: the time of the registry.
+        count: the number of commands that a member must have applied to know every confirmed change.
+        clock: the registry's time.
     """
 
     count: int
@@ -46,7 +46,7 @@ class Position:
 
 @service("rpcfw.RegistryLeader")
 class RegistryLeader(Protocol):
-    """The leader, as the other members see it. Who does not lead refuses with a `Redirect`."""
+    """Requests that only the leader can serve. Other members answer with a `Redirect`."""
 
     @idempotent
     async def register(self, request: Request) -> Granted:
@@ -55,15 +55,15 @@ class RegistryLeader(Protocol):
 
     @idempotent
     async def renew(self, renewals: list[Renewal]) -> list[Granted | None]:
-        """What `NameService.renew` says to each of these."""
+        """The results of `NameService.renew` for each of these."""
         ...
 
     @idempotent
     async def unbind(self, name: str, lease: str, number: int) -> None:
-        """Take a name from a claim, if it is still that one's."""
+        """Remove a name, if the claim with this number still holds it."""
         ...
 
     @idempotent
     async def position(self) -> Position:
-        """How far it has come, after a majority has confirmed that it leads."""
+        """The end of the log, after a majority has confirmed the leader."""
         ...

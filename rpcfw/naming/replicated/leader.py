@@ -1,7 +1,7 @@
-"""What the leader alone does: it hears renewals, and decides when a lease is over.
+"""The tasks of the leader: it receives renewals and decides when a lease expires.
 
-A renewal is a note in its memory and no command, so it costs no write. A new leader has heard none, and gives every
-lease its full time anew: no healthy server is lost by an election.
+Renewals are kept in memory and not logged, so they cost no write. A new leader starts every lease again, so no healthy
+server is removed after an election.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from rpcfw.call import detached
 from rpcfw.errors import Redirect, RpcError
 from rpcfw.naming.interface import Granted, Refusal
+from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.commands import FORMAT, Command, Expire, Lead, Register, Renew, Unbind, encode
 from rpcfw.naming.replicated.contract import Position, RegistryLeader, Renewal, Request
-from rpcfw.naming.table import Bounds
 
 if TYPE_CHECKING:
     from rpcfw.naming.replicated.clock import RegistryClock
@@ -25,41 +25,46 @@ if TYPE_CHECKING:
     from rpcfw_raft import Member
 
 LOOK_S = 0.1
-"""Between two looks at who leads, and at the leases."""
+"""Interval for checking who leads, and which leases have expired."""
 _PAUSE_S = 0.2
-"""A look that is later than this was held up."""
+"""When a check is late by more than this, the process was paused or blocked."""
 _NOBODY = -1
 
 
 class Leader(RegistryLeader):
-    """This member, while it leads.
+    """Serves `RegistryLeader` while this member leads.
 
     Args:
-        member: of the cluster.
-        machine: what is replicated.
-        clock: the registry's time.
-        lease_s: how long a lease holds where this member leads.
-        bounds: what the registry takes upon itself then.
+        member: the Raft member.
+        machine: the replicated state.
+        clock: the registry's clock.
+        lease_s: length of a lease while this member leads.
+        bounds: the registry's limits while this member leads.
     """
 
     def __init__(
-        self, member: Member, machine: RegistryMachine, clock: RegistryClock, lease_s: float, bounds: Bounds
+        self,
+        member: Member,
+        machine: RegistryMachine,
+        clock: RegistryClock,
+        lease_s: float,
+        bounds: RegistryLimits,
     ) -> None:
         self._member = member
         self._machine = machine
         self._clock = clock
         self._lease_s = lease_s
         self._bounds = bounds
-        self._term = _NOBODY  # in which this member leads, and has begun to
+        self._term = _NOBODY  # the term in which this member is ready to lead
         self._beginning = asyncio.Lock()
-        self._ends: dict[str, float] = {}  # in the order of their ends, as all are equally long
+        self._ends: dict[str, float] = {}  # ordered by their ends, since all leases have the same length
         self._expiring: set[str] = set()
         self._under_way: dict[tuple[Any, ...], asyncio.Task[Any]] = {}
 
-    # ------------------------------------------------------------------------------------------- being asked
+    # ------------------------------------------------------------------------------------------- requests
 
     async def register(self, request: Request) -> Granted:
-        """See `RegistryLeader.register`. Clients ask all members; what these pass on becomes one command."""
+        """See `RegistryLeader.register`. Clients send a request to all members; it is logged only once."""
         await self._lead()
         lease, number, texts, names = request.lease, request.number, request.registrations, request.names
         if lease not in self._expiring and self._machine.table.is_kept(lease, number, texts, names):
@@ -96,18 +101,18 @@ class Leader(RegistryLeader):
         return Position(self._machine.count, self._clock.now())
 
     async def _share(self, key: tuple[Any, ...], command: Command) -> Any:
-        """Propose a command about a lease, unless the same is under way."""
+        """Propose a command about a lease, or wait for the same one if it is in progress."""
         task = self._under_way.get(key)
         if task is None:
-            with detached():  # others may wait for it longer than this caller
+            with detached():  # others may wait for it after this caller has gone
                 task = self._under_way[key] = asyncio.create_task(self._propose(command))
-            task.add_done_callback(lambda task: self._over(key, task))
+            task.add_done_callback(lambda task: self._finished(key, task))
         return await asyncio.shield(task)
 
-    def _over(self, key: tuple[Any, ...], task: asyncio.Task[Any]) -> None:
+    def _finished(self, key: tuple[Any, ...], task: asyncio.Task[Any]) -> None:
         del self._under_way[key]
         if not task.cancelled():
-            task.exception()  # who asked may have gone
+            task.exception()  # nobody may be waiting for it
 
     async def _propose(self, command: Command) -> Any:
         return await self._member.propose(encode(command))
@@ -115,12 +120,12 @@ class Leader(RegistryLeader):
     # ------------------------------------------------------------------------------------------- leading
 
     def leads(self) -> bool:
-        """Whether this member leads, as far as it knows."""
+        """Whether this member leads, to its knowledge."""
         status = self._member.status
         return status.leader == status.address
 
     async def _lead(self) -> None:
-        """Be ready to lead in this term. Raises Redirect when another member does, or none."""
+        """Make sure that this member leads and is ready. Raises Redirect otherwise."""
         while True:
             status = self._member.status
             if status.leader != status.address:
@@ -132,14 +137,14 @@ class Leader(RegistryLeader):
                     await self._begin(status.term)
 
     async def _begin(self, term: int) -> None:
-        # Once this is applied, all that earlier leaders have confirmed is applied too.
+        # Once this command is applied, everything that earlier leaders confirmed is applied too.
         await self._propose(Lead(self._clock.now(), self._lease_s, self._bounds, FORMAT))
         self._ends = dict.fromkeys(self._machine.table.leases, self._end_of_lease())
         self._expiring.clear()
         self._term = term
 
     def granted(self, lease: str) -> None:
-        """A command that was applied has granted a lease, or begun it anew."""
+        """An applied command has granted or renewed a lease."""
         if self._term != _NOBODY:
             self._grant(lease)
 
@@ -150,10 +155,10 @@ class Leader(RegistryLeader):
     def _end_of_lease(self) -> float:
         return asyncio.get_running_loop().time() + self._lease_s
 
-    # ------------------------------------------------------------------------------------------- ending leases
+    # ------------------------------------------------------------------------------------------- expiry
 
-    async def attend(self) -> None:
-        """End leases that nobody renews, as long as this member leads; go on until cancelled."""
+    async def expire_leases(self) -> None:
+        """Expire leases while this member leads. Runs until cancelled."""
         loop = asyncio.get_running_loop()
         is_lenient = False
         try:
@@ -164,9 +169,9 @@ class Leader(RegistryLeader):
                     self._term = _NOBODY
                     self._ends.clear()
                     continue
-                # after a pause of this process the renewals of that time are not read yet
+                # after a pause, renewals that arrived meanwhile are still unread
                 is_lenient = loop.time() - due > _PAUSE_S and not is_lenient
-                with contextlib.suppress(RpcError):  # the next leader, or the next look, does it
+                with contextlib.suppress(RpcError):  # the next leader or the next check does it
                     await self._lead()
                     if is_lenient:
                         self._ends = dict.fromkeys(self._ends, self._end_of_lease())

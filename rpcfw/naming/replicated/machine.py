@@ -1,7 +1,7 @@
-"""What the members of a replicated registry have in common: a table that changes by commands alone.
+"""The replicated state of a registry: a table that only changes by commands of the log.
 
-Every member applies the same commands in the same order. So nothing here asks for the time, and no lease ends unless a
-command says so: renewals are known to the leader alone, and cost no write.
+Every member applies the same commands in the same order, so nothing here reads a clock, and a lease only ends by a
+command. Only the leader knows renewals.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import Callable
 import msgspec
 
 from rpcfw.naming.interface import LEASE_S, Refusal
+from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.commands import FORMAT, Expire, Lead, Register, Renew, Unbind, decode
 from rpcfw.naming.replicated.table import ReplicatedTable, SavedTable
-from rpcfw.naming.table import Bounds
 from rpcfw.registry.registration import Registration
 from rpcfw_raft import UnknownCommand
 
@@ -23,7 +23,7 @@ class _Saved(msgspec.Struct):
     count: int
     clock: float
     lease_s: float
-    bounds: Bounds
+    bounds: RegistryLimits
     table: SavedTable
 
 
@@ -31,29 +31,29 @@ class RegistryMachine:
     """The state machine of a replicated registry.
 
     Attributes:
-        changed: called with each service that is not as it was.
-        applied: called after each command, with the lease that it has granted, or an empty text.
-        table: what is registered.
-        count: how many commands have made it; members with the same count have the same table.
-        clock: the time of the latest command, in seconds since the first leader began.
-        fault: why no further command is applied; empty while all is well.
+        changed: called with each service that has changed.
+        applied: called after each command, with the lease it has granted or an empty text.
+        table: the leases, registrations and names.
+        count: the number of applied commands. Members with the same count have the same table.
+        clock: the time of the latest command, in seconds since the first leader started.
+        fault: why no further command is applied; empty while commands are applied.
     """
 
     def __init__(self) -> None:
         self.changed: Callable[[str], None] = lambda service: None
         self.applied: Callable[[str], None] = lambda lease: None
-        self.table = ReplicatedTable(LEASE_S, Bounds(), self._tell)
+        self.table = ReplicatedTable(LEASE_S, RegistryLimits(), self._service_changed)
         self.count = 0
         self.clock = 0.0
         self.fault = ""
-        self._bounds = Bounds()
+        self._bounds = RegistryLimits()
 
     def apply(self, command: bytes) -> list[Refusal] | None:
-        """Make a change; what is refused is returned, and None by a renewal of what is not known.
+        """Apply a command. Gives the refused registrations and names, or None for the renewal of an unknown lease.
 
         Raises:
-            RpcError: the same at every member; see `Table.register`.
-            UnknownCommand: a newer version of rpcfw has written the command. Nothing more is applied then.
+            RpcError: the same error at every member; see `LeaseTable.register`.
+            UnknownCommand: a newer version of rpcfw has written the command. No further command is applied.
         """
         if self.fault:
             raise UnknownCommand(self.fault)
@@ -72,7 +72,7 @@ class RegistryMachine:
                     granted = change.lease
                     return self._register(change)
                 case Renew():
-                    kept = self.table.renew(self._pass(change.at), change.lease, change.number)
+                    kept = self.table.renew(self._advance_clock(change.at), change.lease, change.number)
                     granted = change.lease if kept is not None else ""
                     return kept
                 case Expire():
@@ -80,7 +80,7 @@ class RegistryMachine:
                 case Unbind():
                     self.table.unbind_from(change.name, change.lease, change.number)
                 case Lead():
-                    self._pass(change.at)
+                    self._advance_clock(change.at)
                     self._govern(change.lease_s, change.bounds)
             return []
         finally:
@@ -89,10 +89,10 @@ class RegistryMachine:
     def _register(self, change: Register) -> list[Refusal]:
         read = [(text, Registration.from_json(text)) for text in change.registrations]
         lease = change.lease, change.number
-        return self.table.register(self._pass(change.at), change.client, lease, read, change.names)
+        return self.table.register(self._advance_clock(change.at), change.client, lease, read, change.names)
 
     def save(self) -> bytes:
-        """All of it, for a snapshot. Raises ValueError when a command could not be read: the log has to stay."""
+        """Encode the state for a snapshot. Raises ValueError after an unreadable command: the log is still needed."""
         if self.fault:
             raise ValueError(self.fault)
         return msgspec.msgpack.encode(
@@ -100,7 +100,7 @@ class RegistryMachine:
         )
 
     def load(self, state: bytes) -> None:
-        """Replace it by what `save` gave. Raises ValueError."""
+        """Replace the state by a snapshot. Raises ValueError."""
         saved = msgspec.msgpack.decode(state, type=_Saved)
         _check(saved.format)
         self.count, self.clock = saved.count, saved.clock
@@ -108,15 +108,15 @@ class RegistryMachine:
         self.table.restore(saved.table)
         self.applied("")
 
-    def _tell(self, service: str) -> None:
+    def _service_changed(self, service: str) -> None:
         self.changed(service)
 
-    def _govern(self, lease_s: float, bounds: Bounds) -> None:
+    def _govern(self, lease_s: float, bounds: RegistryLimits) -> None:
         self._bounds = bounds
         self.table.govern(lease_s, bounds)
 
-    def _pass(self, at: float) -> float:
-        """Let the clock go on. A new leader's may be a little behind that of the last one."""
+    def _advance_clock(self, at: float) -> float:
+        """Advance the clock. A new leader's clock may be a little behind, which is ignored."""
         self.clock = max(self.clock, at)
         return self.clock
 

@@ -1,6 +1,6 @@
-"""Renewals on their way to the leader: those that come within a moment go together.
+"""Forwards renewals to the leader in batches.
 
-Every server renews at every member, so these would otherwise have as many calls for the leader as it has from clients.
+Every server renews at every member. Without batches, each member would send the leader as many calls as it gets.
 """
 
 from __future__ import annotations
@@ -10,28 +10,28 @@ import asyncio
 from rpcfw.call import detached
 from rpcfw.naming.interface import Granted
 from rpcfw.naming.replicated.contract import Renewal
-from rpcfw.naming.replicated.link import LeaderLink
+from rpcfw.naming.replicated.leader_client import LeaderClient
 
-_MOMENT_S = 0.05
-_MOST = 1000
-"""Renewals in one message."""
+_BATCH_S = 0.05
+_MAX_BATCH = 1000
+"""The largest number of renewals in one message."""
 
 
 class Renewals:
-    """The renewals that clients have asked a member for."""
+    """The renewals that this member has received."""
 
-    def __init__(self, link: LeaderLink, patience_s: float) -> None:
-        self._link = link
+    def __init__(self, leader_client: LeaderClient, patience_s: float) -> None:
+        self._leader_client = leader_client
         self._patience_s = patience_s
         self._next: list[Renewal] = []
         self._sending: asyncio.Task[list[Granted | None]] | None = None
         self._tasks: set[asyncio.Task[list[Granted | None]]] = set()
 
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """Have a lease renewed. Raises RpcError when no leader answers."""
-        if self._sending is None or len(self._next) >= _MOST:
+        """Renew a lease with the next batch. Raises RpcError when no leader answers."""
+        if self._sending is None or len(self._next) >= _MAX_BATCH:
             self._next = []
-            with detached():  # it serves many callers, and has the deadline of none
+            with detached():  # it serves many callers and must not have the deadline of one
                 self._sending = asyncio.create_task(self._send(self._next))
             self._tasks.add(self._sending)
             self._sending.add_done_callback(self._ended)
@@ -40,18 +40,18 @@ class Renewals:
         return (await asyncio.shield(sending))[place]
 
     async def _send(self, renewals: list[Renewal]) -> list[Granted | None]:
-        await asyncio.sleep(_MOMENT_S)
+        await asyncio.sleep(_BATCH_S)
         if self._next is renewals:
             self._sending = None
-        return await self._link.ask(lambda leader: leader.renew(renewals), self._patience_s)
+        return await self._leader_client.ask(lambda leader: leader.renew(renewals), self._patience_s)
 
     def _ended(self, task: asyncio.Task[list[Granted | None]]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # who asked may have gone
+            task.exception()  # nobody may be waiting for it
 
     async def close(self) -> None:
-        """Send nothing more."""
+        """Stop sending."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,8 +1,8 @@
-"""One member of a replicated registry, as clients see it: `NameService`, like that of a registry that is alone.
+"""`RegistryMember`, the `NameService` of one member of a replicated registry.
 
-Lists are read from this member's own table, also where it has lost the others: an old list is better than none, as
-clients find out themselves who is there. It then says that it may not know all. What is to change, and who has a name,
-is for the leader to say.
+It serves lists of servers from its own copy, even when it has lost the other members: an old list is better than none,
+since clients check themselves which servers answer. It then marks the list as possibly incomplete. Changes and lookups
+of names go through the leader.
 """
 
 from __future__ import annotations
@@ -12,45 +12,45 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING
 
-from rpcfw.chance import new_rng
 from rpcfw.client import Client
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Answer, Bound, Claim, Granted, NameService, Snapshot, Terms
+from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.clock import RegistryClock
 from rpcfw.naming.replicated.contract import Request
 from rpcfw.naming.replicated.leader import LOOK_S, Leader
-from rpcfw.naming.replicated.link import LeaderLink
+from rpcfw.naming.replicated.leader_client import LeaderClient
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.naming.replicated.renewals import Renewals
 from rpcfw.naming.requests import bound, checked, client_of_call
-from rpcfw.naming.streams import Standing, Streams
-from rpcfw.naming.table import Bounds
+from rpcfw.naming.streams import RegistryStatus, Streams
+from rpcfw.rng import new_rng
 
 if TYPE_CHECKING:
     from rpcfw_raft import Member
 
 _CHANGING_S = 4.0
-"""A change waits so long for a leader. The next one is there in about two seconds; clients wait for five."""
+"""How long a change waits for a leader. An election takes about two seconds, and clients wait five."""
 _READING_S = 3.0
-"""So long a question about names does. A client that asks several members has another one's answer by then."""
+"""How long a lookup of a name waits. By then, a client that asked several members has another one's answer."""
 _ALONE_S = 3.0
-"""A member without a leader for so long may not know all."""
+"""After this time without a leader, a member's data may be incomplete."""
 _LONG_AGO_S = 86_400.0
-"""How much older a member without a leader says everything is: what others know of the same server is newer."""
+"""Added to the age of registrations at a member without a leader, so that clients prefer those of other members."""
 
 
-class Replica(NameService):
-    """A registry that has others like it.
+class RegistryMember(NameService):
+    """The service that clients call.
 
     Args:
-        member: of the cluster; not open yet.
-        machine: what it replicates.
-        clients: of the other members, by address.
-        lease_s: how long a registration outlives its server, where this member leads.
-        bounds: what the registry takes upon itself then, and how many streams this member bears.
+        member: the Raft member; not open yet.
+        machine: the replicated state.
+        clients: clients for the other members, by address.
+        lease_s: length of a lease while this member leads.
+        bounds: the registry's limits while this member leads, and the limit of streams at this member.
 
     Attributes:
-        leader: the service that the other members ask while this one leads.
+        leader: the service for the other members while this one leads.
     """
 
     def __init__(
@@ -59,15 +59,15 @@ class Replica(NameService):
         machine: RegistryMachine,
         clients: Mapping[str, Client],
         lease_s: float,
-        bounds: Bounds,
+        bounds: RegistryLimits,
     ) -> None:
         self._member = member
         self._machine = machine
         self._clock = RegistryClock()
         self.leader = Leader(member, machine, self._clock, lease_s, bounds)
-        self._link = LeaderLink(member, self.leader, clients)
-        self._renewals = Renewals(self._link, _CHANGING_S)
-        self._streams = Streams(f"{new_rng().getrandbits(64):016x}", bounds, self._standing)
+        self._leader_client = LeaderClient(member, self.leader, clients)
+        self._renewals = Renewals(self._leader_client, _CHANGING_S)
+        self._streams = Streams(f"{new_rng().getrandbits(64):016x}", bounds, self._status)
         self._applied = asyncio.Event()
         self._is_current = False
         machine.changed, machine.applied = self._streams.wake, self._on_applied
@@ -80,7 +80,7 @@ class Replica(NameService):
         """See `NameService.register`."""
         checked(lease, registrations, names)
         request = Request(client_of_call(), lease, number, registrations, names)
-        return await self._link.ask(lambda leader: leader.register(request), _CHANGING_S)
+        return await self._leader_client.ask(lambda leader: leader.register(request), _CHANGING_S)
 
     async def renew(self, lease: str, number: int) -> Granted | None:
         """See `NameService.renew`."""
@@ -91,11 +91,11 @@ class Replica(NameService):
         await self.register(lease, number, [], [])
 
     async def unbind(self, name: str) -> bool:
-        """See `NameService.unbind`. Only from who has it now, however often and wherever this is asked."""
+        """See `NameService.unbind`. A repeated request does not remove a later binding of the name."""
         await self._catch_up(_CHANGING_S)
         holder = self._machine.table.holder(name)
         if holder is not None:
-            await self._link.ask(lambda leader: leader.unbind(name, *holder), _CHANGING_S)
+            await self._leader_client.ask(lambda leader: leader.unbind(name, *holder), _CHANGING_S)
         return holder is not None
 
     # ------------------------------------------------------------------------------------------------ reading
@@ -114,70 +114,73 @@ class Replica(NameService):
 
     async def find(self, name: str) -> Answer:
         """See `NameService.find`."""
-        standing = await self._read()
+        status = await self._read()
         binding = self._machine.table.names.get(name)
-        return Answer(bound(name, binding, standing.now) if binding else None, standing.settling_s)
+        return Answer(bound(name, binding, status.now) if binding else None, status.settling_s)
 
     async def names(self) -> list[Bound]:
         """See `NameService.names`."""
         now = (await self._read()).now
         return [bound(name, binding, now) for name, binding in sorted(self._machine.table.names.items())]
 
-    async def _read(self) -> Standing:
-        """Know all that was confirmed to anybody, if there is a leader."""
+    async def _read(self) -> RegistryStatus:
+        """Apply all confirmed changes, if there is a leader."""
         try:
             await self._catch_up(_READING_S)
         except RpcError:
             return self._alone()
-        return self._standing()
+        return self._status()
 
-    # ------------------------------------------------------------------------------------------------ standing
+    # ------------------------------------------------------------------------------------------------ status
 
-    def _standing(self) -> Standing:
+    def _status(self) -> RegistryStatus:
         if not self._is_current:
             return self._alone()
-        now = self._clock.now()  # since the first leader began; servers register with it at once
-        return Standing(now, max(0.0, self._machine.table.lease_s - now))
+        now = self._clock.now()  # seconds since the first leader started, with which servers register at once
+        return RegistryStatus(now, max(0.0, self._machine.table.lease_s - now))
 
-    def _alone(self) -> Standing:
-        return Standing(self._clock.now() + _LONG_AGO_S, self._machine.table.lease_s, is_alone=True)
+    def _alone(self) -> RegistryStatus:
+        return RegistryStatus(self._clock.now() + _LONG_AGO_S, self._machine.table.lease_s, is_alone=True)
 
     async def _catch_up(self, patience_s: float) -> None:
-        """Apply all that was confirmed until now. Raises RpcError when there is no leader, or it cannot be followed."""
-        position = await self._link.ask(lambda leader: leader.position(), patience_s)
-        self._clock.hear(position.clock)
+        """Wait until all changes confirmed so far are applied here. Raises RpcError if that fails or takes too long."""
+        position = await self._leader_client.ask(lambda leader: leader.position(), patience_s)
+        self._clock.update(position.clock)
         try:
             async with asyncio.timeout(patience_s):
                 while self._machine.count < position.count:
                     self._applied.clear()
                     await self._applied.wait()
         except TimeoutError:
-            message = "this registry is behind its leader, and does not catch up; ask another one"
+            message = "this registry is behind its leader and does not catch up; ask another one"
             raise RpcError(Code.UNAVAILABLE, message) from None
 
     def _on_applied(self, lease: str) -> None:
-        self._clock.hear(self._machine.clock)
+        self._clock.update(self._machine.clock)
         self._applied.set()
         if lease:
             self.leader.granted(lease)
 
-    # ------------------------------------------------------------------------------------------------ its life
+    # ------------------------------------------------------------------------------------------------ lifetime
 
     @contextlib.asynccontextmanager
     async def living(self) -> AsyncIterator[None]:
-        """Do what nobody asks for; to be entered after the member."""
+        """Run the background tasks. Enter it after the Raft member."""
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(self.leader.attend()), group.create_task(self._attend())]
+                tasks = [
+                    group.create_task(self.leader.expire_leases()),
+                    group.create_task(self._check_contact()),
+                ]
                 yield
                 for task in tasks:
                     task.cancel()
         finally:
             await self._renewals.close()
-            await self._link.close()
+            await self._leader_client.close()
 
-    async def _attend(self) -> None:
-        """Know whether this member is in touch with the others, and tell those who watch."""
+    async def _check_contact(self) -> None:
+        """Check the contact to the other members, and tell watchers when it changes."""
         loop = asyncio.get_running_loop()
         heard_at = told_at = loop.time()
         while True:
@@ -191,7 +194,7 @@ class Replica(NameService):
             lasts_s = self._machine.table.lease_s / 2
             if self._is_current != was_current or (not self._is_current and now - told_at > lasts_s):
                 told_at = now
-                self._streams.greet()
+                self._streams.refresh()
             await asyncio.sleep(LOOK_S)
 
     async def _is_up_to_date(self) -> bool:
@@ -202,5 +205,5 @@ class Replica(NameService):
         return True
 
     async def end(self) -> None:
-        """End all streams, so that a drain need not wait for them."""
+        """End all streams, so that a drain does not wait for them."""
         self._streams.end()

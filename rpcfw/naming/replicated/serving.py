@@ -1,4 +1,4 @@
-"""A server of one member of a replicated registry: who it is among its peers, its folder, its parts and their life."""
+"""`serve` runs one member of a replicated registry: it puts the parts together and checks the member's folder."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import msgspec
 
 from rpcfw.client import Client
 from rpcfw.client import connect as connect_client
-from rpcfw.connection.channel import ConnectionOptions
+from rpcfw.connection.options import ConnectionOptions
 from rpcfw.endpoint import Endpoint
 from rpcfw.naming.interface import DEFAULT_PORT, LEASE_S
+from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.machine import RegistryMachine
-from rpcfw.naming.replicated.server import Replica
+from rpcfw.naming.replicated.server import RegistryMember
 from rpcfw.naming.requests import check_lease
-from rpcfw.naming.table import Bounds
 from rpcfw.server import Limits, Server
 from rpcfw.server import serve as serve_services
 from rpcfw.storage import FileStorage, Storage
@@ -27,9 +27,10 @@ from rpcfw_raft.core import Options
 
 _IDENTITY = "registry.json"
 _FORMAT = 1
-_OPTIONS = ConnectionOptions(attempt_s=0.3, first_backoff_s=0.05, max_backoff_s=0.2, spin_turns=0)
+_OPTIONS = ConnectionOptions(attempt_s=0.3, first_backoff_s=0.05, max_backoff_s=0.2, busy_poll_turns=0)
 _MEMBER_OPTIONS = MemberOptions(
-    # Nobody waits for a registry's leader but who registers. So a busy machine may take its time: 1 to 2 s of silence.
+    # Only registrations wait for an election, so it starts late, after 1 to 2 s of silence: a busy machine keeps its
+    # lead.
     protocol=Options(election_ticks=100, heartbeat_ticks=20),
     max_command_bytes=8 * 1024 * 1024,
     compact_after_bytes=16 * 1024 * 1024,
@@ -37,7 +38,7 @@ _MEMBER_OPTIONS = MemberOptions(
 
 
 class _Identity(msgspec.Struct):
-    """What a member's folder says of itself."""
+    """The content of the file that says whose folder it is."""
 
     address: str
     peers: list[str]
@@ -51,34 +52,34 @@ def serve(  # noqa: PLR0913  # what a member is made of, one each
     data: str | os.PathLike[str] | Storage,
     advertise: str | Endpoint | None = None,
     lease_s: float = LEASE_S,
-    bounds: Bounds | None = None,
+    bounds: RegistryLimits | None = None,
     limits: Limits | None = None,
     grace_s: float = 10.0,
     transports: Mapping[str, Transport] | None = None,
 ) -> Server:
-    """A server of one member of a replicated registry: what ``rpcfw registry --peers`` runs.
+    """A server that runs one member of a replicated registry, like ``rpcfw registry --peers``.
 
     Args:
         listen: one endpoint or several.
-        peers: where the members reach each other, this one included; the same at each of them. Their query has the
-            options of a client: ``tls://10.0.0.5:7400?ca=ca.pem``.
-        data: a folder for this member alone.
-        advertise: which of the peers this one is, where that is none of `listen`.
-        lease_s: how long a registration outlives its server, in seconds. That of the leader holds,
-        bounds: and so do its bounds.
-        limits: of the server; by default, such that `bounds` are what refuses.
+        peers: the addresses at which the members reach each other, including this one; the same list at each member.
+            The query may have options of a client: ``tls://10.0.0.5:7400?ca=ca.pem``.
+        data: a folder, or a storage, for this member alone.
+        advertise: which of the peers this member is, if none of `listen` is among them.
+        lease_s: how long a registration remains after its server has died, in seconds. The leader's value applies.
+        bounds: limits of the registry. The leader's apply.
+        limits: limits of the server; by default, wide enough that `bounds` apply first.
         grace_s: how long a drain waits for calls in progress; watches end at once.
         transports: by scheme; the standard ones by default.
 
     Raises:
-        ValueError: at an endpoint, a lease or peers that cannot be used.
-        OSError: the folder cannot be used; another member may have it.
+        ValueError: an endpoint, the lease or the peers cannot be used.
+        OSError: the folder cannot be used; another process may have locked it.
     """
     endpoints = [Endpoint.parse(one) for one in ([listen] if isinstance(listen, str | Endpoint) else listen)]
     members = {endpoint.address: endpoint for endpoint in map(Endpoint.parse, peers)}
     check_lease(lease_s)
     own = own_address(endpoints, [*members], advertise)
-    bounds = bounds or Bounds()
+    bounds = bounds or RegistryLimits()
 
     def connect(address: str, **arguments: Any) -> Client:
         return connect_client(members[address], transports=transports, **arguments)
@@ -89,17 +90,17 @@ def serve(  # noqa: PLR0913  # what a member is made of, one each
     clients = {
         address: connect(address, retry=None, options=_OPTIONS) for address in members if address != own
     }
-    replica = Replica(member, machine, clients, lease_s, bounds)
+    registry_member = RegistryMember(member, machine, clients, lease_s, bounds)
 
     @contextlib.asynccontextmanager
     async def live() -> AsyncIterator[None]:
         await _claim(storage, own, [*members])
-        async with member, replica.living():
+        async with member, registry_member.living():
             yield
 
     server = serve_services(
-        replica,
-        replica.leader,
+        registry_member,
+        registry_member.leader,
         member.service,
         listen=endpoints,
         limits=limits or Limits(max_connections=bounds.max_leases, max_running=bounds.max_streams + 1000),
@@ -107,14 +108,14 @@ def serve(  # noqa: PLR0913  # what a member is made of, one each
         transports=transports,
         lifespan=live,
     )
-    server.before_drain(replica.end)
+    server.before_drain(registry_member.end)
     return server
 
 
 def own_address(
     listen: Sequence[Endpoint], peers: Sequence[str], advertise: str | Endpoint | None = None
 ) -> str:
-    """Which of the peers a member is. Raises ValueError."""
+    """The address of this member among the peers. Raises ValueError."""
     known = ", ".join(peers)
     if advertise is not None:
         own = Endpoint.parse(advertise).address
@@ -132,7 +133,7 @@ def own_address(
 
 
 async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
-    """Let a folder be this member's. Raises ValueError when it is another's, or of another registry."""
+    """Mark a folder as this member's. Raises ValueError when it belongs to another member or registry."""
     if _IDENTITY not in await storage.list_files():
         identity = _Identity(own, sorted(peers), _FORMAT)
         await storage.replace(_IDENTITY, msgspec.json.encode(identity))

@@ -1,4 +1,4 @@
-"""The table of a replicated registry: one that can be saved, and whose leases end by decision of the leader."""
+"""The table of a replicated registry. It can be saved, and its leases only end when the leader says so."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
+from rpcfw.naming.entries import Lease, NameEntry, ServiceEntries
 from rpcfw.naming.interface import Claim, Listed, Refusal
-from rpcfw.naming.table import Binding, Bounds, Lease, Shelf, Table
+from rpcfw.naming.limits import RegistryLimits
+from rpcfw.naming.table import LeaseTable
 from rpcfw.registry.registration import Registration
 
 
@@ -24,171 +26,173 @@ class SavedLease(msgspec.Struct, array_like=True):
 
 
 class SavedEntry(msgspec.Struct, array_like=True):
-    """A registration that is shown: its key, the place of its lease in the list of these, and since when it is so."""
+    """A registration in a snapshot: its key, the index of its lease in `SavedTable.leases`, and when it was made."""
 
     key: str
     lease: int
     put_at: float
 
 
-class SavedShelf(msgspec.Struct, array_like=True):
-    """The registrations of one service."""
+class SavedService(msgspec.Struct, array_like=True):
+    """The registrations of one service in a snapshot."""
 
     revision: int
     entries: list[SavedEntry]
 
 
 class SavedName(msgspec.Struct, array_like=True):
-    """A name: the place of its lease, and since when it is bound."""
+    """A name in a snapshot: the index of its lease, and when it was bound."""
 
     lease: int
     bound_at: float
 
 
 class SavedTable(msgspec.Struct):
-    """All of a table."""
+    """A whole table in a snapshot."""
 
     revision: int
     leases: list[SavedLease]
-    services: dict[str, SavedShelf]
+    services: dict[str, SavedService]
     names: dict[str, SavedName]
 
 
-class ReplicatedTable(Table):
-    """A `Table` whose changes come from a log. It ends no lease by itself."""
+class ReplicatedTable(LeaseTable):
+    """A `LeaseTable` that is changed by the commands of a log."""
 
-    def govern(self, lease_s: float, bounds: Bounds) -> None:
-        """Let other terms hold from now on."""
+    def govern(self, lease_s: float, bounds: RegistryLimits) -> None:
+        """Use a new leader's settings."""
         self._lease_s, self._bounds = lease_s, bounds
 
     @property
     def lease_s(self) -> float:
-        """How long a lease holds."""
+        """The length of a lease."""
         return self._lease_s
 
     @property
     def leases(self) -> Collection[str]:
-        """Every lease that is known."""
+        """The IDs of all leases."""
         return self._leases.keys()
 
     def end(self, leases: Sequence[str]) -> None:
-        """These leases are over."""
-        for lease in leases:
-            if lease in self._leases:
-                self._end(lease)
+        """Remove these leases."""
+        for lease_id in leases:
+            if lease_id in self._leases:
+                self._end(lease_id)
 
-    def unbind_from(self, name: str, lease: str, number: int) -> None:
-        """Take a name from one claim, and from no later one."""
-        if self.holder(name) == (lease, number):
+    def unbind_from(self, name: str, lease_id: str, number: int) -> None:
+        """Remove a name, if the claim with this number still holds it."""
+        if self.holder(name) == (lease_id, number):
             self.unbind(name)
 
     def holder(self, name: str) -> tuple[str, int] | None:
-        """The lease that has a name, and the number of its claim."""
+        """The lease that holds a name, and the number of its claim."""
         binding = self._names.get(name)
         if binding is None:
             return None
         return binding.lease.id, binding.lease.claims[name].number
 
-    # ------------------------------------------------------------------------------------ what needs no command
+    # ------------------------------------------------------------------------------------ checks for the leader
 
-    def is_kept(self, lease: str, number: int, registrations: Sequence[str], names: Sequence[Claim]) -> bool:
-        """Whether a request to register would change nothing, and nothing in it would be refused."""
-        held = self._leases.get(lease)
+    def is_kept(
+        self, lease_id: str, number: int, registrations: Sequence[str], names: Sequence[Claim]
+    ) -> bool:
+        """Whether a request to register would change nothing and would not be refused."""
+        lease = self._leases.get(lease_id)
         return (
-            held is not None
-            and held.number == number
-            and not held.lost
-            and {text for text, _ in held.declared.values()} == {*registrations}
-            and held.claims == {claim.name: claim for claim in names}
-            and self.is_whole(lease)
+            lease is not None
+            and lease.number == number
+            and not lease.lost
+            and {text for text, _ in lease.declared.values()} == {*registrations}
+            and lease.claims == {claim.name: claim for claim in names}
+            and self.is_whole(lease_id)
         )
 
-    def is_whole(self, lease: str) -> bool:
-        """Whether all that a lease has declared is on the lists, so that a renewal changes nothing."""
-        shelves = self._shelves
+    def is_whole(self, lease_id: str) -> bool:
+        """Whether all registrations of a lease are in the table, so that a renewal changes nothing."""
+        by_service = self._by_service
         return all(
-            (shelf := shelves.get(registration.service)) is not None and key in shelf.entries
-            for key, (_, registration) in self._leases[lease].declared.items()
+            (of_service := by_service.get(registration.service)) is not None and key in of_service.entries
+            for key, (_, registration) in self._leases[lease_id].declared.items()
         )
 
-    def taken_from(self, lease: str, number: int) -> list[Refusal] | None:
-        """The names that a lease has lost; None when it is not known with this number."""
-        held = self._leases.get(lease)
-        return held.refusals() if held is not None and held.number == number else None
+    def taken_from(self, lease_id: str, number: int) -> list[Refusal] | None:
+        """The names that a lease has lost; None when it is unknown or has another number."""
+        lease = self._leases.get(lease_id)
+        return lease.refusals() if lease is not None and lease.number == number else None
 
     # ------------------------------------------------------------------------------------------------ snapshots
 
     def saved(self) -> SavedTable:
-        """All that is in it."""
-        places = {lease: place for place, lease in enumerate(self._leases)}
+        """The content, for a snapshot."""
+        indexes = {lease_id: index for index, lease_id in enumerate(self._leases)}
         return SavedTable(
             self._revision,
             [
                 SavedLease(
-                    held.id,
-                    held.client,
-                    held.number,
-                    [text for text, _ in held.declared.values()],
-                    [*held.claims.values()],
-                    held.lost,
+                    lease.id,
+                    lease.client,
+                    lease.number,
+                    [text for text, _ in lease.declared.values()],
+                    [*lease.claims.values()],
+                    lease.lost,
                 )
-                for held in self._leases.values()
+                for lease in self._leases.values()
             ],
             {
-                service: SavedShelf(
-                    shelf.revision,
+                service: SavedService(
+                    of_service.revision,
                     [
-                        SavedEntry(key, places[held.id], listed.put_at)
-                        for key, (listed, held) in shelf.entries.items()
+                        SavedEntry(key, indexes[lease.id], listed.put_at)
+                        for key, (listed, lease) in of_service.entries.items()
                     ],
                 )
-                for service, shelf in self._shelves.items()
+                for service, of_service in self._by_service.items()
             },
             {
-                name: SavedName(places[binding.lease.id], binding.bound_at)
+                name: SavedName(indexes[binding.lease.id], binding.bound_at)
                 for name, binding in self._names.items()
             },
         )
 
     def restore(self, saved: SavedTable) -> None:
-        """Let this be in it instead, and tell of every service that has changed by it."""
-        before = {service: shelf.revision for service, shelf in self._shelves.items()}
+        """Replace the content by a snapshot, and report all services that change."""
+        before = {service: of_service.revision for service, of_service in self._by_service.items()}
         leases = [_restored(one) for one in saved.leases]
         self._revision = saved.revision
-        self._leases = {held.id: held for held in leases}
-        self._shelves = {
-            service: _shelf(shelf, [leases[entry.lease] for entry in shelf.entries])
-            for service, shelf in saved.services.items()
+        self._leases = {lease.id: lease for lease in leases}
+        self._by_service = {
+            service: _restored_service(of_service, [leases[entry.lease] for entry in of_service.entries])
+            for service, of_service in saved.services.items()
         }
         self._names = {
-            name: Binding(held.claims[name].registration, one.bound_at, held)
+            name: NameEntry(lease.claims[name].registration, one.bound_at, lease)
             for name, one in saved.names.items()
-            for held in [leases[one.lease]]
+            for lease in [leases[one.lease]]
         }
-        self._declared = sum(len(held.declared) for held in leases)
-        self._leases_of = Counter(held.client for held in leases)
+        self._declared = sum(len(lease.declared) for lease in leases)
+        self._leases_of = Counter(lease.client for lease in leases)
         self._declared_of, self._names_of = Counter(), Counter()
-        for held in leases:
-            self._declared_of[held.client] += len(held.declared)
-            self._names_of[held.client] += len(held.claims)
-        for service in before.keys() | self._shelves.keys():
+        for lease in leases:
+            self._declared_of[lease.client] += len(lease.declared)
+            self._names_of[lease.client] += len(lease.claims)
+        for service in before.keys() | self._by_service.keys():
             if before.get(service) != self.revision(service):
                 self._changed(service)
 
 
 def _restored(saved: SavedLease) -> Lease:
-    held = Lease(saved.lease, saved.client, saved.number, 0.0, lost=saved.lost)
+    lease = Lease(saved.lease, saved.client, saved.number, 0.0, lost=saved.lost)
     for text in saved.declared:
         registration = Registration.from_json(text)
-        held.declared[registration.key] = text, registration
-    held.claims = {claim.name: claim for claim in saved.claims}
-    return held
+        lease.declared[registration.key] = text, registration
+    lease.claims = {claim.name: claim for claim in saved.claims}
+    return lease
 
 
-def _shelf(saved: SavedShelf, leases: Sequence[Lease]) -> Shelf:
-    shelf = Shelf(revision=saved.revision)
-    for entry, held in zip(saved.entries, leases, strict=True):
-        text, registration = held.declared[entry.key]
-        shelf.entries[entry.key] = Listed(registration.endpoint.address, text, entry.put_at), held
-        shelf.size += len(text)
-    return shelf
+def _restored_service(saved: SavedService, leases: Sequence[Lease]) -> ServiceEntries:
+    of_service = ServiceEntries(revision=saved.revision)
+    for entry, lease in zip(saved.entries, leases, strict=True):
+        text, registration = lease.declared[entry.key]
+        of_service.entries[entry.key] = Listed(registration.endpoint.address, text, entry.put_at), lease
+        of_service.size += len(text)
+    return of_service

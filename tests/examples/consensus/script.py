@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from examples.consensus.replay.bench import play
+from examples.consensus.replay.scenario_player import play
 
 SCENARIOS = Path(__file__).parent / "scenarios"
 

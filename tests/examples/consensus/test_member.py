@@ -199,7 +199,7 @@ def test_a_member_that_hangs_holds_up_nobody_for_long(paused):
             simulation.pause(name)
             began = simulation.elapsed_s
             other = rpcfw.with_options(
-                words, route=rpcfw.Route(pinned=address(await cluster.leader(but=name)))
+                words, route=rpcfw.CallRoute(pinned=address(await cluster.leader(but=name)))
             )
             await other.add("b")
             assert simulation.elapsed_s - began < 0.6

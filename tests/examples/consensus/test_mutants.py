@@ -2,7 +2,7 @@
 
 import pytest
 
-from examples.consensus.replay.bench import play
+from examples.consensus.replay.scenario_player import play
 from tests.examples.consensus.script import SCENARIOS
 from tests.sim.raft.mutants import MUTANTS, found_by
 

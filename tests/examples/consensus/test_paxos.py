@@ -6,7 +6,7 @@ import pytest
 
 from examples.consensus.paxos import Acceptor, Ballot, Chosen, Learner, Proposer, TwoValuesChosen
 from examples.consensus.paxos.script import Script
-from examples.consensus.replay.bench import play
+from examples.consensus.replay.scenario_player import play
 from tests.sim.paxos.mutants import MUTANTS, found_by
 from tests.sim.paxos.shuffle import Shuffle
 

@@ -2,7 +2,7 @@ import re
 
 import pytest
 
-from examples.consensus.replay.bench import play
+from examples.consensus.replay.scenario_player import play
 from tests.examples.consensus.script import SCENARIOS
 
 FILES = sorted(SCENARIOS.glob("*.txt"))

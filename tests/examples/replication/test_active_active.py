@@ -9,7 +9,7 @@ import pytest
 
 from examples.replication.active_active.clock import ClockAhead, HybridClock, Stamp
 from examples.replication.active_active.data import Change, Data, Write
-from examples.replication.active_active.disk import Disk
+from examples.replication.active_active.disk import ChangeStore
 from examples.replication.active_active.node import Node
 from rpcfw.storage import FileStorage
 from rpcfw.testing import simulate
@@ -97,7 +97,7 @@ async def test_a_write_of_the_future_waits_for_its_time_and_holds_up_no_other(tm
             yield change
 
     async with FileStorage(tmp_path) as storage:
-        node = Node("a", await Disk.open(storage), lambda: now_s)
+        node = Node("a", await ChangeStore.open(storage), lambda: now_s)
         assert not await node.take(changes())
         assert (node.data.value("motto"), node.data.value("colour")) == (None, "red")
         assert "a stamp of b is 90 s ahead" in caplog.text

@@ -25,6 +25,15 @@ _PLACES = os.pathsep.join(
 )
 
 
+def stand_still(pid: int) -> None:
+    """Stop a process, and wait until none of its threads runs: one may answer yet when the signal has been sent."""
+    os.kill(pid, signal.SIGSTOP)
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            while (thread / "stat").read_text().rpartition(")")[2].split()[0] not in "TZ":
+                os.sched_yield()
+
+
 def program(name: str) -> str:
     """The path of a server's program."""
     found = shutil.which(name, path=_PLACES)
@@ -55,7 +64,7 @@ class DatabaseServer(RealServer):
 
     def kill(self) -> None:
         if self._process is not None and self._process.poll() is None:
-            os.kill(self._process.pid, signal.SIGSTOP)  # it has no further children
+            stand_still(self._process.pid)  # it has no further children
             for child in self._children():
                 with contextlib.suppress(ProcessLookupError):
                     ending = os.pidfd_open(child)
@@ -68,10 +77,10 @@ class DatabaseServer(RealServer):
     def stopped(self) -> Iterator[None]:
         """All its processes stand still meanwhile, and keep their connections."""
         assert self._process is not None
-        os.kill(self._process.pid, signal.SIGSTOP)
+        stand_still(self._process.pid)
         children = self._children()
         for child in children:
-            os.kill(child, signal.SIGSTOP)
+            stand_still(child)
         try:
             yield
         finally:

@@ -357,3 +357,19 @@ def test_a_crash_after_the_local_commit_is_undone(is_mutant: bool, monkeypatch: 
         monkeypatch.setattr(At, "run", mutant)
     with pytest.raises(AssertionError, match="28 available") if is_mutant else contextlib.nullcontext():
         simulate(buy)
+
+
+async def test_rows_are_given_to_those_that_wait_in_the_order_of_their_names() -> None:
+    locks, rows, got = RowLocks(), [f"stock.{number}" for number in range(9)], list[str]()
+
+    async def wait(row: str) -> None:
+        await locks.acquire(f"at-{row}", [row], 10.0)
+        got.append(row)
+
+    await locks.acquire("at-1", rows, 10.0)
+    async with asyncio.TaskGroup() as group:
+        for row in rows:
+            group.create_task(wait(row))
+        await asyncio.sleep(0)
+        locks.release("at-1")
+    assert got == rows

@@ -10,10 +10,11 @@ import pytest
 
 import rpcfw
 from examples.transactions import log
-from examples.transactions.contract import Entry, Epoch, EpochOver
-from examples.transactions.coordinator import MOST_MESSAGES, Coordinator
+from examples.transactions.contract import Epoch, EpochOver, HistoryEntry
+from examples.transactions.coordinator import Coordinator
 from examples.transactions.database import SqliteDatabase
 from examples.transactions.machine import Abandon, Branch, Decide, Enlist, Event, State, tell
+from examples.transactions.messenger import MOST_MESSAGES
 from examples.transactions.schemes.tcc import Tcc
 
 
@@ -34,7 +35,7 @@ class Memory:
     async def read(self, gid: str) -> State | None:
         return self.states.get(gid)
 
-    async def history(self, gid: str) -> list[Entry]:
+    async def history(self, gid: str) -> list[HistoryEntry]:
         return []
 
     async def prune(self, keep_s: float) -> bool:

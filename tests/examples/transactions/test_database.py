@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sqlite3
 import threading
 from pathlib import Path
 
@@ -84,3 +86,12 @@ async def test_a_transaction_whose_caller_left_as_it_began_holds_nobody_up(tmp_p
             await holding
         assert await database.transact(lambda tables: tables.rows("SELECT name FROM counts")) == []
     await database.close()
+
+
+async def test_all_tables_of_a_new_file_are_made_in_one_transaction(tmp_path: Path) -> None:
+    database = SqliteDatabase(tmp_path / "new.db", ["CREATE TABLE one (a)", "CREATE TABLE (b)"])
+    with pytest.raises(sqlite3.OperationalError):
+        await database.transact(str)
+    await database.close()
+    with contextlib.closing(sqlite3.connect(tmp_path / "new.db")) as found:
+        assert found.execute("SELECT name FROM sqlite_master").fetchall() == []

@@ -16,7 +16,7 @@ import pytest
 import rpcfw
 from examples.transactions.demo.figures import overhead, user_lines
 from examples.transactions.demo.processes import commits
-from examples.transactions.demo.recorder import LOOKS, Event, Recorder, SeenDatabase
+from examples.transactions.demo.recorder import LOOKS, ProcessRecorder, RecordedEvent, SeenDatabase
 from examples.transactions.shop import half_messages, tcc, two_phase
 from examples.transactions.shop.servers import SCHEMES, serving
 from rpcfw.testing import Host, Simulation, simulate
@@ -31,7 +31,7 @@ class RecordedWorld(World):
         self._file = file
 
     async def _serve(self, host: Host) -> None:
-        recorder = Recorder(host.name, self._file)
+        recorder = ProcessRecorder(host.name, self._file)
         database = await self.database(host.name)
         if host.name in LOOKS:
             database = SeenDatabase(database, recorder, LOOKS[host.name])
@@ -52,7 +52,7 @@ def test_besides_telling_it_what_to_do_a_branch_costs_two_calls_at_most(scheme: 
         await world.settle()
 
     simulate(buy)
-    events = [msgspec.json.decode(line, type=Event) for line in record.getvalue().splitlines()]
+    events = [msgspec.json.decode(line, type=RecordedEvent) for line in record.getvalue().splitlines()]
     enlisted = [event for event in events if event.what == "enlist"]
     assert len(enlisted) == 3
     assert {event.to for event in events if event.who == "coordinator"} & {"stock", "accounts", "orders"}
@@ -81,7 +81,7 @@ def test_a_recorded_process_ends_where_it_is_told_to(monkeypatch: pytest.MonkeyP
     signals: list[int] = []
     monkeypatch.setattr(os, "kill", lambda _, number: signals.append(number))
     record = io.BytesIO()
-    recorder = Recorder("stock", record)
+    recorder = ProcessRecorder("stock", record)
     recorder.die_at("point", "branch has worked", 2)
     for point in ("branch has worked", "branch is to work", "branch has worked"):
         assert not signals
@@ -89,7 +89,7 @@ def test_a_recorded_process_ends_where_it_is_told_to(monkeypatch: pytest.MonkeyP
     assert signals == [signal.SIGKILL]
     recorder.die_at("call", "confirm")
     recorder.note("call", "confirm", to="orders")
-    kinds = [msgspec.json.decode(line, type=Event).kind for line in record.getvalue().splitlines()]
+    kinds = [msgspec.json.decode(line, type=RecordedEvent).kind for line in record.getvalue().splitlines()]
     assert kinds == ["point", "point", "point", "killed", "killed"]  # the last call was not sent any more
 
 

@@ -12,6 +12,7 @@ import pytest
 
 import rpcfw
 from examples.transactions import contract, fence, lease, log
+from examples.transactions.active_transactions import ActiveTransactions
 from examples.transactions.contract import Aborted, Epoch, EpochOver, Refused
 from examples.transactions.coordinator import Coordinator
 from examples.transactions.database import SqliteDatabase, Tables, database_at
@@ -19,6 +20,7 @@ from examples.transactions.fence import Fenced
 from examples.transactions.lease import LEASE_S, Lease
 from examples.transactions.log import DatabaseLog
 from examples.transactions.machine import Event, Message, State
+from examples.transactions.messenger import Messenger
 from examples.transactions.participant import BranchDatabase, Participant
 from examples.transactions.replica import Replica
 from examples.transactions.replicated_log import ReplicatedLog
@@ -225,7 +227,7 @@ def test_a_coordinator_takes_the_lease_when_its_holder_is_silent() -> None:
 def test_no_participant_obeys_a_leader_that_stood_still_after_the_next_one(
     is_checked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check, act = fence.check, Coordinator._act
+    check, act = fence.check, Messenger._act
     obeyed: dict[str, list[int]] = {}
     stopped: list[str] = []
 
@@ -237,15 +239,15 @@ def test_no_participant_obeys_a_leader_that_stood_still_after_the_next_one(
     async def buy(simulation: Simulation) -> None:
         world = World(simulation, coordinators=["c1", "c2", "c3"])
 
-        async def stand_still(self: Coordinator, message: Message) -> str:
+        async def stand_still(self: Messenger, message: Message, active: ActiveTransactions) -> str:
             if not stopped:
                 stopped.append(HOST.get().name)
                 simulation.pause(stopped[0])
                 await asyncio.sleep(0)
-            return await act(self, message)
+            return await act(self, message, active)
 
         monkeypatch.setattr(fence, "check", note)
-        monkeypatch.setattr(Coordinator, "_act", stand_still)
+        monkeypatch.setattr(Messenger, "_act", stand_still)
         async with rpcfw.connect(URLS["orders"]) as client:
             for _ in range(3):
                 world.told.bought.add(await client.stub(tcc.Orders).place_order("ada", "tea", 2))

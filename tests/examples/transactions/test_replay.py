@@ -6,25 +6,25 @@ import json
 import re
 
 from examples.page import as_html
-from examples.transactions.demo.recorder import Event
+from examples.transactions.demo.recorder import RecordedEvent
 from examples.transactions.demo.scenes import Scene
 from examples.transactions.replay.__main__ import TEMPLATE
 from examples.transactions.replay.story import LANES, about, rows, story
 from examples.transactions.shop.servers import SHOPS
 
 EVENTS = [
-    Event(9.0, "coordinator", "point", "transactions are written"),
-    Event(10.0, "customer", "call", "place_order", "orders", "</script><b>tea</b>", "c1"),
-    Event(10.1, "orders", "point", "branch is to work"),
-    Event(10.2, "orders", "point", "branch has worked"),
-    Event(10.3, "stock", "killed", "branch has worked"),
-    Event(10.4, "orders", "call", "reserve", "stock", "tea", "c2"),
-    Event(10.5, "orders", "reply", "", "stock", "UNAVAILABLE", "c2"),
-    Event(10.55, "coordinator", "call", "confirm", "stock", "", "c4"),
-    Event(10.6, "orders", "call", "reserve", "stock", "tea", "c3"),
-    Event(10.7, "orders", "reply", "", "stock", "UNAVAILABLE", "c3"),
-    Event(10.8, "stock", "started"),
-    Event(10.9, "customer", "reply", "", "orders", "SoldOut", "c1"),
+    RecordedEvent(9.0, "coordinator", "point", "transactions are written"),
+    RecordedEvent(10.0, "customer", "call", "place_order", "orders", "</script><b>tea</b>", "c1"),
+    RecordedEvent(10.1, "orders", "point", "branch is to work"),
+    RecordedEvent(10.2, "orders", "point", "branch has worked"),
+    RecordedEvent(10.3, "stock", "killed", "branch has worked"),
+    RecordedEvent(10.4, "orders", "call", "reserve", "stock", "tea", "c2"),
+    RecordedEvent(10.5, "orders", "reply", "", "stock", "UNAVAILABLE", "c2"),
+    RecordedEvent(10.55, "coordinator", "call", "confirm", "stock", "", "c4"),
+    RecordedEvent(10.6, "orders", "call", "reserve", "stock", "tea", "c3"),
+    RecordedEvent(10.7, "orders", "reply", "", "stock", "UNAVAILABLE", "c3"),
+    RecordedEvent(10.8, "stock", "started"),
+    RecordedEvent(10.9, "customer", "reply", "", "orders", "SoldOut", "c1"),
 ]
 
 

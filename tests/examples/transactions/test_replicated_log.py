@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import rpcfw
 from examples.transactions import replicated_log
-from examples.transactions.contract import Entry
+from examples.transactions.contract import HistoryEntry
 from examples.transactions.log import Superseded
-from examples.transactions.machine import Decide, Enlist, Event, State
+from examples.transactions.machine import Branch, Decide, Enlist, Event, State
 from examples.transactions.replicated_log import LogMachine, ReplicatedLog
 from rpcfw_raft import UnknownCommand
 
@@ -58,8 +59,8 @@ async def test_a_write_whose_answer_is_lost_is_kept_once_and_survives_a_snapshot
         assert await kept.read("tcc-1") == OPEN
         assert await kept.read("tcc-2") == OVER
         assert await kept.read("tcc-3") is None
-        assert await kept.history("tcc-1") == [Entry(1000, event) for _, event in BEGUN]
-        assert await kept.history("tcc-2") == [Entry(1000, None), Entry(1000, Decide(True))]
+        assert await kept.history("tcc-1") == [HistoryEntry(1000, event) for _, event in BEGUN]
+        assert await kept.history("tcc-2") == [HistoryEntry(1000, None), HistoryEntry(1000, Decide(True))]
     following, unfinished = await new_log(again).start()
     assert (following.log, unfinished) == (epoch.log, [OPEN])
     assert following.number > epoch.number
@@ -87,6 +88,31 @@ async def test_only_what_is_over_for_long_is_forgotten() -> None:
     assert not await new_log(machine, 1061.0).prune(60.0)
     assert await log.read("tcc-2") is None
     assert await log.read("tcc-1") == OPEN
+
+
+async def test_of_what_was_over_long_ago_a_snapshot_has_the_outcome_and_what_needed_attention(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(replicated_log, "WHOLE", 1)
+    monkeypatch.setattr(replicated_log, "SHORTENED_AT_ONCE", 1)
+    machine = LogMachine()
+    log = new_log(machine)
+    await log.start()
+    stuck = Branch("b", "shop.Stock/take", trouble="abandoned: by hand")
+    first = State("tcc-2", 5.0, "confirm", "committed", (Branch("a", "shop.Stock/take"), stuck), owner="ada")
+    second = replace(first, gid="tcc-3")
+    for state in (first, second):
+        await log.write([(state, None), (state, Decide(True))])
+    again = LogMachine()
+    again.load(machine.save())
+    kept = new_log(again, 1061.0)
+    assert await kept.read("tcc-2") == replace(first, branches=(stuck,))
+    assert await kept.history("tcc-2") == [HistoryEntry(1000, Decide(True))]
+    assert await kept.read("tcc-3") == second
+    assert len(await kept.history("tcc-3")) == 2
+    await kept.start()
+    assert not await kept.prune(60.0)
+    assert [await kept.read(gid) for gid in ("tcc-2", "tcc-3")] == [None, None]
 
 
 def test_a_member_ends_at_a_command_of_a_newer_version() -> None:

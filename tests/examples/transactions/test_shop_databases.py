@@ -42,7 +42,12 @@ class RealShop:
             reading = self.databases[name].transact(lambda tables: tables.rows(query))
             return asyncio.run_coroutine_threadsafe(reading, loop).result()
 
-        assert await asyncio.to_thread(audit, read, PIECES, CENTS) == []
+        for _ in range(1000):  # the last message may be on its way between two servers
+            wrong = await asyncio.to_thread(audit, read, PIECES, CENTS)
+            if not wrong:
+                break
+            await asyncio.sleep(0.01)
+        assert wrong == []
         assert len(await asyncio.to_thread(read, "orders", "SELECT number FROM orders")) == orders
 
 

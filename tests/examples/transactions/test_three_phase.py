@@ -8,9 +8,11 @@ from collections.abc import Sequence
 import pytest
 
 import rpcfw
+from examples.transactions.active_transactions import ActiveTransactions
 from examples.transactions.contract import Coordinator, OutcomeUnknown
-from examples.transactions.coordinator import Coordinator as CoordinatorServer
 from examples.transactions.machine import Answer, Decide, Enlist, Event, Expire, Message, State, advance
+from examples.transactions.messenger import Messenger
+from examples.transactions.peers import Operational
 from examples.transactions.schemes.three_phase import ABORTED, ThreePhase
 from examples.transactions.shop import three_phase as shop
 from examples.transactions.shop.audit import audit
@@ -50,16 +52,27 @@ def test_after_pre_commit_the_coordinator_decides_what_the_participants_have_don
         assert played(*pre, lost, Answer("a", "settle", ABORTED)) == ("abort", "aborted")
 
 
+def test_a_participant_has_missed_something_only_if_it_was_away_since_its_first_call() -> None:
+    known = Operational()
+    known.add("3pc-1", served_at=100.0)  # after a rest
+    known.tick(100.3)
+    assert "3pc-1" in known
+    known.add("3pc-2", served_at=97.0)  # it was paused before it noted the call
+    known.tick(100.6)
+    assert "3pc-1" not in known
+    assert "3pc-2" not in known
+
+
 def tell_only(patch: pytest.MonkeyPatch, action: str, services: Sequence[str]) -> None:
     """Let messages of this kind reach these services only."""
-    tell = CoordinatorServer._tell
+    tell = Messenger.tell
 
-    async def tell_some(self: CoordinatorServer, message: Message) -> None:
+    async def tell_some(self: Messenger, message: Message, active: ActiveTransactions) -> None:
         service = message.method.partition("/")[0].partition(".")[2]
         if message.action != action or service in services:
-            await tell(self, message)
+            await tell(self, message, active)
 
-    patch.setattr(CoordinatorServer, "_tell", tell_some)
+    patch.setattr(Messenger, "tell", tell_some)
 
 
 async def buy(world: World) -> str:

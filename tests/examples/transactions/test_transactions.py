@@ -107,6 +107,7 @@ def not_closing(self: Guard, action: str) -> str | None:
         "no sync",
     ],
 )
+@pytest.mark.slow
 def test_without_a_guard_or_a_sync_it_is_not(
     scheme: str, owner: Any, name: str, mutant: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +115,24 @@ def test_without_a_guard_or_a_sync_it_is_not(
     with pytest.raises(AssertionError):
         for seed in range(20):
             simulate(lambda simulation: play(simulation, SHOPS[scheme]), seed=seed)
+
+
+def test_an_order_that_cannot_begin_is_unknown_as_the_same_call_may_come_again() -> None:
+    async def order(simulation: Simulation) -> None:
+        world = World(simulation)
+        async with rpcfw.connect(URLS["orders"], middleware=[identified("tcc")]) as client:
+            orders = client.stub(SHOPS["tcc"].Orders)
+            await simulation.crash("coordinator")
+            with pytest.raises(OutcomeUnknown) as unknown:
+                await orders.place_order("ada", "tea", 2)
+            await simulation.restart("coordinator")
+            again = rpcfw.with_options(orders, metadata={ID: unknown.value.gid})
+            assert await again.place_order("ada", "tea", 2) == unknown.value.gid
+        world.told.unknown.add(unknown.value.gid)
+        await world.settle()
+        world.check()
+
+    simulate(order)
 
 
 async def failing_when_unknown(self: Transactions, gid: str, timeout_s: float) -> Any:

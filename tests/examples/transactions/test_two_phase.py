@@ -12,12 +12,13 @@ import pytest
 
 import rpcfw
 from examples.transactions import log, redo
+from examples.transactions.active_transactions import ActiveTransactions
 from examples.transactions.context import Transactions, identified
 from examples.transactions.contract import Aborted, Coordinator, OutcomeUnknown
-from examples.transactions.coordinator import Coordinator as CoordinatorServer
 from examples.transactions.database import SqliteDatabase, Tables, sqlite
 from examples.transactions.log import DatabaseLog
 from examples.transactions.machine import Answer, Decide, Enlist, Event, Expire, Message, State, advance
+from examples.transactions.messenger import Messenger
 from examples.transactions.redo import Locked, Redo
 from examples.transactions.schemes.two_phase import TwoPhase
 from examples.transactions.shop import two_phase as shop
@@ -86,12 +87,12 @@ def test_branches_in_doubt_are_blocked_until_the_coordinator_is_back(
 
 
 def test_a_participant_in_doubt_asks_until_it_can_do_its_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    tell, end_all = CoordinatorServer._tell, redo.end_all
+    tell, end_all = Messenger.tell, redo.end_all
     failures = iter(range(5))
 
-    async def ask_only(self: CoordinatorServer, message: Message) -> None:
+    async def ask_only(self: Messenger, message: Message, active: ActiveTransactions) -> None:
         if message.action == "prepare":
-            await tell(self, message)
+            await tell(self, message, active)
 
     def fail_at_first(tables: Tables, gid: str, *, commit: bool) -> None:
         if next(failures, None) is not None:
@@ -99,7 +100,7 @@ def test_a_participant_in_doubt_asks_until_it_can_do_its_part(monkeypatch: pytes
         end_all(tables, gid, commit=commit)
 
     async def buy(simulation: Simulation) -> None:
-        monkeypatch.setattr(CoordinatorServer, "_tell", ask_only)
+        monkeypatch.setattr(Messenger, "tell", ask_only)
         monkeypatch.setattr(redo, "end_all", fail_at_first)
         world = World(simulation)
         async with rpcfw.connect(URLS["orders"]) as client:

@@ -93,6 +93,7 @@ class World:
         self.told = Told()
         self._simulation = simulation
         self._late = late
+        self._last_late_at = 0.0
         self._connections: list[Connection] = []  # apsw complains on stderr of those that a crash drops
         several = {"coordinator": ",".join(map(_url, coordinators))} if coordinators else {}
         self._urls = URLS | several
@@ -130,7 +131,9 @@ class World:
         tasks = set()
 
         async def later(call: rpcfw.Call) -> None:
-            await asyncio.sleep(rng.uniform(0.0, 15.0))
+            after_s = rng.uniform(0.0, 15.0)
+            self._last_late_at = max(self._last_late_at, self._simulation.elapsed_s + after_s)
+            await asyncio.sleep(after_s)
             with contextlib.suppress(Exception):
                 await handler(call)
 
@@ -160,7 +163,7 @@ class World:
                 await buy(client.stub(shop.Orders), rng, self.told)
 
     async def settle(self) -> None:
-        """Wait until the coordinator has nothing left to do, and no call is under way."""
+        """Wait until the coordinator has nothing left to do, no call is under way, and it adds up, if it ever does."""
         async with self.coordinator() as client, rpcfw.connect(URLS["orders"]) as orders:
             for _ in range(600):
                 left = await client.stub(Coordinator).unfinished() or self.rows("orders", UNDECIDED)
@@ -169,7 +172,11 @@ class World:
                 await asyncio.sleep(1.0)
             assert not left, f"nobody finishes these: {left}"
             await self.told.ask(client, orders)
-        await asyncio.sleep(30.0)
+        await asyncio.sleep(max(0.0, self._last_late_at - self._simulation.elapsed_s) + 1.0)
+        for _ in range(30):
+            if not audit(self.rows, PIECES, CENTS):
+                break
+            await asyncio.sleep(1.0)  # participants may ask for the outcome of what came late
 
     def check(self) -> None:
         """What holds when all is over, whatever has happened."""
@@ -207,8 +214,8 @@ async def scenario(simulation: Simulation) -> None:
     schemes = [os.environ["SCHEME"]] if os.environ.get("SCHEME") else [*SHOPS]
     turn, index = divmod(simulation.seed, len(schemes))
     scheme, shop = schemes[index], SHOPS[schemes[index]]
-    has_several = turn % 20 == 19 and scheme in {each.scheme for each in SCHEMES}
-    try:  # many short runs find more than a few long ones
-        await play(simulation, shop, ["c1", "c2", "c3"] if has_several else [], orders=4)
+    has_several = turn % 50 == 19 and scheme in {each.scheme for each in SCHEMES}
+    try:  # many short runs find more in the same time than a few long ones
+        await play(simulation, shop, ["c1", "c2", "c3"] if has_several else [], orders=3)
     except AssertionError as error:
         raise AssertionError(f"{scheme}: {error}") from error

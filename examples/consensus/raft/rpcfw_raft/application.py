@@ -1,4 +1,4 @@
-"""The state machine of one member: committed entries are applied here, and those who wait for that are told.
+"""Applies committed entries to the state machine of one member, and wakes the calls that wait for them.
 
 A long log is applied in turns of the loop, so that a member which starts with one answers the others meanwhile.
 """
@@ -27,15 +27,15 @@ class Application:
     Args:
         node: says who leads.
         machine: the user's.
-        options: bounds on those who wait.
+        options: bounds on waiting calls.
         on_applied: is called when entries have been applied.
-        fail: is given an error that this member cannot live with.
+        fail: is given a fatal error.
 
     Attributes:
         applied: the last entry that the machine has applied.
         applied_bytes: what was applied in this life; what compacts the log counts from here.
-        proposals: who waits for a command.
-        reads: who waits to read the machine.
+        proposals: calls that wait for a command.
+        reads: calls that wait to read the machine.
     """
 
     def __init__(

@@ -23,14 +23,14 @@ from rpcfw_raft.core import (
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PeerReply:
     """At most one of the replies. A heartbeat of an earlier term is refused by an `AppendReply`; some get none.
 
     Attributes:
         vote: to `RequestVote`.
         append: to `AppendEntries` and `InstallSnapshot`.
         heartbeat: to `Heartbeat`.
-        removed_at: the committed entry by which the cluster has left who asks for a vote behind; 0: it has not.
+        removed_at: the committed entry that removed the sender of a `RequestVote` from the cluster; 0 if none did.
     """
 
     vote: VoteReply | None = None
@@ -43,23 +43,23 @@ class Answer:
 class Peer(Protocol):
     """A member, as the others see it."""
 
-    async def request_vote(self, message: RequestVote) -> Answer:
+    async def request_vote(self, message: RequestVote) -> PeerReply:
         """Ask for a vote."""
         ...
 
-    async def append_entries(self, message: AppendEntries) -> Answer:
+    async def append_entries(self, message: AppendEntries) -> PeerReply:
         """Replicate entries; answered when they are on the disk."""
         ...
 
-    async def heartbeat(self, message: Heartbeat) -> Answer:
+    async def heartbeat(self, message: Heartbeat) -> PeerReply:
         """Show that the leader is there."""
         ...
 
-    async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> Answer:
+    async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> PeerReply:
         """Replace the log and the application's state."""
         ...
 
-    async def timeout_now(self, message: TimeoutNow) -> Answer:
+    async def timeout_now(self, message: TimeoutNow) -> PeerReply:
         """Have the member begin an election."""
         ...
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import rpcfw
 from rpcfw_raft.application import Application
-from rpcfw_raft.contract import Answer
+from rpcfw_raft.contract import PeerReply
 from rpcfw_raft.core import (
     AppendReply,
     HeartbeatReply,
@@ -32,14 +32,14 @@ from rpcfw_raft.redirects import Redirects
 
 TICK_S = 0.01
 _EARLY = 0.1
-"""Timers may go off early, by so much of a tick: some loops count milliseconds."""
+"""The share of a tick by which timers may be early: some loops count milliseconds."""
 _SLOW_DISK_S = 1.0
-"""A leader whose disk takes longer for one write holds up all commands, and lets another one lead."""
+"""A leader whose disk takes longer for one write hands over, as it holds up all commands."""
 _HAND_OVER_S = 10.0
 _FOUNDING_S = 1.0
-"""So long the first commands of a new cluster wait for voters that have not been there yet."""
+"""How long the first commands of a new cluster wait for voters that were not there yet."""
 _MOST_TERMS = 2**32
-"""No member can have missed so many terms: elections for a lifetime would not be enough."""
+"""A term that is further ahead than this is refused: no member can have missed that many elections."""
 
 
 class Driver:
@@ -49,8 +49,8 @@ class Driver:
         send: takes a message to another member; it may get lost.
 
     Attributes:
-        application: the state machine, and who waits for it.
-        failed: gets the error that this member cannot live with.
+        application: the state machine, and the calls that wait for it.
+        failed: gets the fatal error of this member.
         is_removed: the others have said that it does not belong to the cluster any more. It is quiet until one calls.
     """
 
@@ -194,7 +194,7 @@ class Driver:
 
     # ------------------------------------------------------------------------------------------------- messages
 
-    async def answer(self, message: Message, state: bytes = b"") -> Answer:
+    async def answer(self, message: Message, state: bytes = b"") -> PeerReply:
         """Take a request of another member, and give the node's reply when that may be sent.
 
         Args:
@@ -238,7 +238,7 @@ class Driver:
         self._redirects.look()
         return None if ready is None else (ready, self._do(ready))
 
-    def take(self, answer: Answer) -> None:
+    def take(self, answer: PeerReply) -> None:
         """Take the reply to a message of this node."""
         if answer.removed_at and answer.removed_at >= self.node.log.configuration_index:
             self.is_removed = True
@@ -345,9 +345,9 @@ class Driver:
         self._redirects.release()
 
 
-_NO_ANSWER = Answer()
-_ANSWERS: dict[type, Callable[[Any], Answer]] = {
-    VoteReply: lambda reply: Answer(vote=reply),
-    AppendReply: lambda reply: Answer(append=reply),
-    HeartbeatReply: lambda reply: Answer(heartbeat=reply),
+_NO_ANSWER = PeerReply()
+_ANSWERS: dict[type, Callable[[Any], PeerReply]] = {
+    VoteReply: lambda reply: PeerReply(vote=reply),
+    AppendReply: lambda reply: PeerReply(append=reply),
+    HeartbeatReply: lambda reply: PeerReply(heartbeat=reply),
 }

@@ -19,7 +19,7 @@ _SEGMENT, _STATE = "log-", "state-"
 _PIECE_BYTES = 4 * 2**20
 
 
-class Log:
+class JournalContents:
     """What the records written so far amount to."""
 
     def __init__(self, stored: Stored) -> None:
@@ -89,7 +89,7 @@ class Journal:
             JournalDamaged: what was synced is not there.
         """
         names = [name for name in await storage.list_files() if name.startswith(_SEGMENT)]
-        log, segments = Log(first or Stored()), dict[int, int]()
+        log, segments = JournalContents(first or Stored()), dict[int, int]()
         for name in names:
             number = int(name.removeprefix(_SEGMENT))
             if segments and number - 1 not in segments:
@@ -106,7 +106,7 @@ class Journal:
                 log.add(record)
             if name == names[-1]:
                 # What a process wrote before it died may be in memory only, and after a sync that failed no other one
-                # brings it to the disk. The node is going to vouch for it.
+                # brings it to the disk. So it is written anew before the node confirms it to others.
                 await storage.replace(name, content[:end])
         stored = log.stored()
         return cls(storage, stored, segments, segment_bytes), stored

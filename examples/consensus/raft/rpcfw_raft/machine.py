@@ -17,7 +17,7 @@ class StateMachine(Protocol):
     """Every member applies the same commands in the same order, and so has the same state.
 
     That holds if nothing else decides: no clock, no chance, no file, no call to another service. What depends on these
-    is decided before, by who proposes the command, and written into it.
+    is decided before by the proposer, and written into the command.
     """
 
     def apply(self, command: bytes) -> Any:

@@ -14,7 +14,7 @@ from typing import Any, Self
 import rpcfw
 from rpcfw.storage import FileStorage, Storage
 from rpcfw_raft import membership
-from rpcfw_raft.contract import Answer, Peer
+from rpcfw_raft.contract import Peer, PeerReply
 from rpcfw_raft.core import (
     AppendEntries,
     Heartbeat,
@@ -35,7 +35,7 @@ from rpcfw_raft.snapshots import Snapshots
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How a member does.
+    """The state of a member.
 
     Attributes:
         address: its own.
@@ -122,7 +122,7 @@ class Member:
 
     @property
     def status(self) -> Status:
-        """How it does."""
+        """Its present state."""
         driver = self._driver
         node, configuration = driver.node, driver.node.log.configuration
         return Status(
@@ -231,7 +231,7 @@ class Member:
         else:
             peers.send(to, message)
 
-    def _deliver(self, answer: Answer) -> None:
+    def _deliver(self, answer: PeerReply) -> None:
         self._driver.take(answer)
 
     def _on_applied(self) -> None:
@@ -244,12 +244,12 @@ class PeerService(Peer):
     def __init__(self, member: Member) -> None:
         self._member = member
 
-    async def request_vote(self, message: RequestVote) -> Answer:
+    async def request_vote(self, message: RequestVote) -> PeerReply:
         driver = self._member._driver
         answer = await driver.answer(message)
         return replace(answer, removed_at=driver.removed_at(message.sender))
 
-    async def append_entries(self, message: AppendEntries) -> Answer:
+    async def append_entries(self, message: AppendEntries) -> PeerReply:
         for index, entry in enumerate(message.entries, message.prev_index + 1):
             if entry.index != index or entry.term > message.term:
                 why = (
@@ -258,13 +258,13 @@ class PeerService(Peer):
                 raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, why)
         return await self._member._driver.answer(message)
 
-    async def heartbeat(self, message: Heartbeat) -> Answer:
+    async def heartbeat(self, message: Heartbeat) -> PeerReply:
         return await self._member._driver.answer(message)
 
-    async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> Answer:
+    async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> PeerReply:
         return await self._member._running[1].receive(message, state)
 
-    async def timeout_now(self, message: TimeoutNow) -> Answer:
+    async def timeout_now(self, message: TimeoutNow) -> PeerReply:
         return await self._member._driver.answer(message)
 
     async def members(self) -> list[str]:

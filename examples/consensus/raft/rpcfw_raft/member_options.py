@@ -17,7 +17,7 @@ class MemberOptions:
         max_pending: commands that are proposed and not applied; further ones are refused, to be made again.
         max_pending_bytes: the same, by their sizes.
         compact_after_bytes: when so much was applied since the last snapshot, another one takes its place.
-        keep_entries: so many of the entries before a snapshot stay, for members that are a little behind.
+        keep_entries: how many entries before a snapshot are kept, for members that are a little behind.
         max_state_bytes: a snapshot of the leader that is larger is refused.
     """
 

@@ -1,7 +1,7 @@
 """The other members: a client for each, and messages as calls whose replies come back as messages.
 
-Messages may be lost, which the protocol bears, so no call is made again. The options are for peers: one that comes back
-is needed at once, and one without power must not hold up anything.
+The protocol tolerates lost messages, so no call is repeated. The options are for peers: one that comes back is needed
+at once, and one without power must not hold up anything.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import rpcfw
-from rpcfw_raft.contract import Answer, Peer
+from rpcfw_raft.contract import Peer, PeerReply
 from rpcfw_raft.core import AppendEntries, Heartbeat, Message, RequestVote, TimeoutNow
 
 logger = logging.getLogger("rpcfw_raft")
 
 CALL_S = 1.0
-"""After so long a reply is of no use: heartbeats have told the same by then."""
+"""A later reply is of no use: heartbeats have told the same by then."""
 OPTIONS = rpcfw.ConnectionOptions(
     attempt_s=0.3,  # a host without power refuses no connection
     first_backoff_s=0.05,  # a member that comes back is needed at once
     max_backoff_s=0.2,
-    keepalive_s=1.5,  # servers bear one ping a second, by their own clocks
+    keepalive_s=1.5,  # servers allow one ping a second, by their own clocks
     keepalive_timeout_s=0.5,
     idle_s=10.0,  # followers call each other in elections only
 )
@@ -35,7 +35,7 @@ _PASSING = (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED, rpcfw.Code.CAN
 _PRIORITY = {":priority": "critical"}
 """A server that is overloaded refuses its clients before it lets its cluster fall apart."""
 
-_METHODS: dict[type, Callable[[Peer, Any], Awaitable[Answer]]] = {
+_METHODS: dict[type, Callable[[Peer, Any], Awaitable[PeerReply]]] = {
     AppendEntries: lambda peer, message: peer.append_entries(message),
     Heartbeat: lambda peer, message: peer.heartbeat(message),
     RequestVote: lambda peer, message: peer.request_vote(message),
@@ -51,7 +51,7 @@ class Peers:
         deliver: is given each answer.
     """
 
-    def __init__(self, connect: Callable[..., rpcfw.Client], deliver: Callable[[Answer], None]) -> None:
+    def __init__(self, connect: Callable[..., rpcfw.Client], deliver: Callable[[PeerReply], None]) -> None:
         self._connect = connect
         self._deliver = deliver
         self._links: dict[str, _Link] = {}

@@ -1,4 +1,4 @@
-"""Reads that wait for the leader to be sure that it leads, and for the application to be as late as that."""
+"""Reads that wait until the leader has confirmed that it leads, and until the application has caught up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands on their way through the log, and what those who proposed them are told.
+"""Proposed commands that wait for their entries to be applied, and the results for their callers.
 
 A command has run when its entry is applied, and never will when another entry is applied at its index. When the
 leadership is lost neither may be known for a while.
@@ -23,7 +23,7 @@ class Proposals:
     """The commands that this member has proposed.
 
     Attributes:
-        waiting: by the index of their entries: the entry's term, the size, and who waits.
+        waiting: by the index of their entries: the entry's term, the size, and the caller's future.
     """
 
     def __init__(self, options: MemberOptions) -> None:

@@ -1,7 +1,6 @@
-"""Where the leader is: what callers of another member are told, and how long they wait during an election.
+"""Redirects callers of other members to the leader.
 
-A call that comes while nobody leads is held until somebody does. That takes no longer than to have it come again, and
-spares its caller the guessing.
+A call that comes during an election is held until there is a leader, so that its client need not try again.
 """
 
 from __future__ import annotations

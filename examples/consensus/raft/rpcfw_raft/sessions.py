@@ -1,7 +1,7 @@
 """Commands that take effect once, however often they are proposed (thesis, 6.3).
 
-Who gets no answer cannot know whether a command has run, and proposes it again. So each client numbers its commands,
-and the replicated state remembers their outcomes: one that comes again changes nothing, and gets the same answer.
+A client that gets no answer cannot know whether a command has run, and proposes it again. So each client numbers its
+commands, and the replicated state remembers their outcomes: a repetition changes nothing, and gets the same answer.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Sessions:
     OPEN: ClassVar[bytes] = _OPEN
     """The command that gives a client its number."""
     WINDOW: ClassVar[int] = 100
-    """So many of a client's commands may be without an answer: do not propose number 101 before number 1 has one."""
+    """A client's commands that may be without an answer: do not propose number 101 before number 1 has one."""
 
     def __init__(
         self,

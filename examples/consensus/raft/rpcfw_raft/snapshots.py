@@ -1,6 +1,6 @@
 """Snapshots of the application: those that take the place of a long log, and those that members send each other.
 
-A snapshot travels on a connection of its own, so that heartbeats need not wait behind it.
+A snapshot is sent over a connection of its own, so that heartbeats need not wait behind it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Coroutine
 
 import rpcfw
-from rpcfw_raft.contract import Answer, Peer
+from rpcfw_raft.contract import Peer, PeerReply
 from rpcfw_raft.core import InstallSnapshot
 from rpcfw_raft.driver import Driver
 from rpcfw_raft.journal import Journal
@@ -21,7 +21,7 @@ _PIECE_BYTES = 128 * 1024
 _TRANSFER_S = 600.0
 _SILENT_S = 5.0
 _PATIENCE = 4
-"""While a member is sent a snapshot the entries after it are kept for it, until the log is so many times too long."""
+"""While a snapshot is sent, the entries after it are kept, until the log is this many times too long."""
 
 
 class Snapshots:
@@ -89,10 +89,10 @@ class Snapshots:
 
     # ---------------------------------------------------------------------------------------------- to receive
 
-    async def receive(self, message: InstallSnapshot, pieces: AsyncIterator[bytes]) -> Answer:
+    async def receive(self, message: InstallSnapshot, pieces: AsyncIterator[bytes]) -> PeerReply:
         """Take the leader's snapshot, once all of it is on the disk."""
         if self._receiving:
-            raise rpcfw.RpcError(rpcfw.Code.RESOURCE_EXHAUSTED, "another snapshot is on its way")
+            raise rpcfw.RpcError(rpcfw.Code.RESOURCE_EXHAUSTED, "another snapshot is being received")
         self._receiving = True
         try:
             state = await self._collected(pieces)

@@ -145,7 +145,7 @@ class Leadership:
                 progress.send(peer, replica, self._now, self._round)
 
     def _hear(self, reply: AppendReply | HeartbeatReply, to_round: int = 0) -> Progress | None:
-        """Whom a reply is of; None when it is no member, or has lost its disk since."""
+        """The progress of a reply's sender; None when it is no member, or has lost its disk since."""
         progress = self.progress.get(reply.sender)
         if progress is None:
             return None

@@ -24,7 +24,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a node must never forget: the latest term it has seen, and whom it gave its vote in it.
+    """What a node must never forget: the latest term it has seen, and the candidate that it voted for in it.
 
     Attributes:
         recovery: not 0 in a node that may have forgotten something; see `recovery`.
@@ -149,7 +149,7 @@ class InstallSnapshot:
     """The entries that a follower needs are gone: it gets a snapshot (section 7).
 
     The driver sends the application's state along with it, and the receiver's steps the message when all of that has
-    arrived. The leader asks for it again after `Options.snapshot_ticks`: pass that over while it is on its way.
+    arrived. The leader asks for it again after `Options.snapshot_ticks`: ignore that while it is being sent.
     """
 
     term: int

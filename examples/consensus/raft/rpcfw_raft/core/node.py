@@ -105,12 +105,12 @@ class Node:
 
     @property
     def silence(self) -> int:
-        """A follower has heard no leader for so many ticks."""
+        """For how many ticks a follower has heard no leader."""
         return self._silence
 
     @property
     def successor(self) -> str | None:
-        """Whom this leader is handing over to."""
+        """The member that this leader is handing over to."""
         return None if self._leadership is None else self._leadership.successor
 
     @property

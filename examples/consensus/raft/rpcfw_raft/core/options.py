@@ -10,15 +10,15 @@ class Options:
     """The same for every node of a cluster. Times are in ticks; with one each 10 ms, elections begin after 150-300 ms.
 
     Attributes:
-        election_ticks: a follower that hears nothing begins an election after so many to twice as many.
+        election_ticks: a follower that hears nothing begins an election after one to two times this.
         heartbeat_ticks: between two rounds of heartbeats.
         max_batch_bytes: of the entries in one message; a larger entry goes alone.
         max_in_flight: messages with entries that a follower has not confirmed.
-        snapshot_ticks: after so many without a confirmation a snapshot is sent again.
+        snapshot_ticks: a snapshot that was not confirmed in this time is sent again.
         lease_drift: None: each read asks a majority whether the leader still leads. Otherwise the leader answers by
-            itself as long as no other can have been elected, if the fastest clock is at most so many times as fast as
-            the slowest (1.1 is ten per cent). Where a clock is worse, such reads may be stale. So they may be where a
-            driver that was stopped for a while takes a read before it has made up for the ticks it missed.
+            itself as long as no other can have been elected. The value says how many times as fast the fastest clock
+            may be as the slowest (1.1 is ten per cent). With worse clocks such reads may be stale, as with a driver
+            that takes a read after a pause before it has made up for the missed ticks.
     """
 
     election_ticks: int = 15

@@ -1,0 +1,142 @@
+"""Race: several attempts at one call at the same time. `Hedge` and `Forking` decide when to make them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from rpcfw.call import Call, Handler
+from rpcfw.call_route import CallRoute
+from rpcfw.errors import RpcError
+
+Task = asyncio.Task[Any]
+Metadata = dict[str, str | bytes]
+
+
+class Race:
+    """The attempts at one call: the first in the caller's task, the others in tasks of their own.
+
+    When another one wins, the first is interrupted as by `asyncio.timeout`: it is cancelled, and the cancellation is
+    taken back.
+
+    Args:
+        handler: makes the attempts.
+        call: the call. Its route is shared, so that each attempt goes to another node.
+        is_answer: whether an error ends the race as a result does.
+        ending: holds the tasks of attempts that have lost, until they end.
+
+    Attributes:
+        running: the attempts beside the first, each with its reply metadata.
+        won: the one of these that has ended the race.
+    """
+
+    __slots__ = ("_answer", "_before", "_caller", "_ending", "_interrupted", "_is_answer", "_metadata", "_waiter",
+                 "call", "handler", "running", "won")  # fmt: skip
+
+    def __init__(
+        self, handler: Handler, call: Call, is_answer: Callable[[BaseException], bool], ending: set[Task]
+    ) -> None:
+        caller = asyncio.current_task()
+        assert caller is not None
+        self.handler = handler
+        self.call = call
+        self.running: dict[Task, Metadata | None] = {}
+        self.won: Task | None = None
+        self._is_answer = is_answer
+        self._ending = ending
+        self._caller = caller
+        self._before = caller.cancelling()
+        self._answer: Task | None = None  # a declared error that has not ended the race
+        self._waiter: asyncio.Future[None] | None = None
+        self._interrupted = False
+        self._metadata: Metadata | None = None  # of the one that won
+
+    def add_attempt(self) -> None:
+        """Make one more attempt now."""
+        call, metadata = self.call, None
+        if call.reply_metadata is not None:  # the caller gets only those of the winner
+            metadata = Metadata()
+            call = msgspec.structs.replace(call, reply_metadata=metadata)
+        task = asyncio.get_running_loop().create_task(_attempt(self.handler, call))
+        self.running[task] = metadata
+        self._ending.add(task)
+        task.add_done_callback(self._ended)
+        task.add_done_callback(self._ending.discard)
+
+    async def run(self) -> Any:
+        """Make the first attempt; returns the result of the race, or raises its error."""
+        try:
+            result = await self.handler(self.call)
+        except BaseException as error:
+            is_answer = isinstance(error, Exception) and self._is_answer(error)
+            if self._interrupted:
+                also_another = self._caller.uncancel() > self._before
+                if also_another or is_answer or not isinstance(error, asyncio.CancelledError | Exception):
+                    raise
+            elif is_answer or not isinstance(error, Exception) or not await self._others(error):
+                raise
+        else:
+            if self._interrupted:  # the handler has ignored the cancellation
+                self._caller.uncancel()
+            return result
+        assert self.won is not None
+        if self._metadata is not None and self.call.reply_metadata is not None:
+            self.call.reply_metadata.update(self._metadata)
+        return self.won.result()
+
+    def close(self) -> None:
+        """Cancel the attempts that still run."""
+        running = list(self.running)
+        self.running.clear()
+        for task in running:
+            task.cancel()
+        self.won = self._answer = None  # their errors have tracebacks with this race: a reference cycle
+
+    def failed(self, error: RpcError, *, is_first: bool) -> None:
+        """An attempt has failed, and the race goes on."""
+
+    async def _others(self, error: Exception) -> bool:
+        """Wait for the other attempts after the first has failed; whether one of them has a better outcome."""
+        if not self.running and self._answer is None:
+            return False
+        if isinstance(error, RpcError):
+            self.failed(error, is_first=True)
+        if self.running:
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        if self.won is None and isinstance(error, RpcError):
+            self.won = self._answer
+        return self.won is not None
+
+    def _ended(self, task: Task) -> None:
+        """An attempt beside the first has ended."""
+        error = None if task.cancelled() else task.exception()
+        if task not in self.running or self.won is not None:
+            return  # the race is over
+        metadata = self.running.pop(task)
+        if not task.cancelled() and (error is None or self._is_answer(error)):
+            self.won, self._metadata = task, metadata
+            if self._waiter is None:
+                self._interrupted = True
+                self._caller.cancel()
+        elif isinstance(error, RpcError):
+            self.failed(error, is_first=False)
+        elif error is not None:
+            self._answer = self._answer or task
+        decided = self.won is not None or not self.running
+        if decided and self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+def with_route(call: Call) -> Call | None:
+    """A call with a route that its attempts can share; None for one that is pinned to a node, or meant for all."""
+    if call.route is None:
+        return msgspec.structs.replace(call, route=CallRoute())
+    return None if call.route.every or call.route.pinned is not None else call
+
+
+async def _attempt(handler: Handler, call: Call) -> Any:
+    return await handler(call)

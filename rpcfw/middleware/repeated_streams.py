@@ -1,0 +1,100 @@
+"""Streams of calls that `Retry` can repeat: a caller's until it is read, a reply until its first item."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable
+from typing import Any, Protocol, Self
+
+import msgspec
+
+from rpcfw.call import Call, Handler
+from rpcfw.errors import RpcError
+from rpcfw.items import Batch, batches_of, is_cancel_safe
+
+
+class MoreAttempts(Protocol):
+    """Decides about the next attempt at a call."""
+
+    def wait_s(self, error: RpcError) -> float | None:
+        """How long to wait before it; None when there is to be none."""
+        ...
+
+    def next_call(self) -> Call:
+        """The call of the next attempt, which begins now."""
+        ...
+
+
+class RepeatedReply:
+    """The batches of a reply. Until the first one has come, a call that fails is made again."""
+
+    __slots__ = ("_attempts", "_batches", "_call", "_delivered", "_handler", "_items", "cancel_safe")
+
+    def __init__(self, handler: Handler, call: Call, items: Any, attempts: MoreAttempts) -> None:
+        self._handler = handler
+        self._call = call
+        self._attempts = attempts
+        self._items = items
+        self._batches = batches_of(items)
+        self._delivered = False
+        self.cancel_safe = False  # an attempt that is cut short cannot go on
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __anext__(self) -> Awaitable[Batch]:
+        return self._batches.__anext__() if self._delivered else self._first()
+
+    async def _first(self) -> Batch:
+        while True:
+            try:
+                if self._items is None:
+                    self._items = await self._handler(self._call)
+                    self._batches = batches_of(self._items)
+                batch = await self._batches.__anext__()
+            except RpcError as error:
+                wait_s = self._attempts.wait_s(error)
+                if wait_s is None:
+                    raise
+            else:
+                self._delivered, self.cancel_safe = True, is_cancel_safe(self._batches)
+                return batch
+            await self.aclose()
+            await asyncio.sleep(wait_s)
+            self._items = None
+            self._call = self._attempts.next_call()
+
+    async def aclose(self) -> None:
+        """End the attempt that runs."""
+        if self._items is not None:
+            await self._items.aclose()
+
+
+class RepeatableSource:
+    """A caller's stream that can be sent again as long as nothing has begun to read it."""
+
+    def __init__(self, items: AsyncIterable[Any]) -> None:
+        self._items = items
+        self._iterator: AsyncIterator[Any] | None = None
+
+    @property
+    def begun(self) -> bool:
+        """Whether something has begun to read it."""
+        return self._iterator is not None
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        self._iterator = aiter(self._items)
+        return self._iterator
+
+    def __anext__(self) -> Awaitable[Any]:
+        return (self._iterator or aiter(self)).__anext__()
+
+
+def with_source(call: Call) -> tuple[Call, RepeatableSource | None]:
+    """The call with a `RepeatableSource` as its stream. An argument that is no stream stays, and is refused later."""
+    index = next(number for number, parameter in enumerate(call.method.parameters) if parameter.is_stream)
+    if not hasattr(call.arguments[index], "__aiter__"):
+        return call, None
+    source = RepeatableSource(call.arguments[index])
+    arguments = (*call.arguments[:index], source, *call.arguments[index + 1 :])
+    return msgspec.structs.replace(call, arguments=arguments), source

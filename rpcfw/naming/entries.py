@@ -1,0 +1,51 @@
+"""The parts of a `LeaseTable`: leases, the registrations of one service, and names."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from rpcfw.errors import Code
+from rpcfw.naming.interface import Claim, Listed, Refusal
+from rpcfw.registry import Registration
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class Lease:
+    """The lease of one process, with the registrations and names under it."""
+
+    id: str
+    client: str
+    number: int
+    ends_at: float
+    declared: dict[str, tuple[str, Registration]] = dataclasses.field(default_factory=dict)
+    claims: dict[str, Claim] = dataclasses.field(default_factory=dict)
+    lost: dict[str, tuple[int, str]] = dataclasses.field(default_factory=dict)
+    """Names that others have taken from it: the number of the claim, and a message that says how."""
+
+    def refusals(self) -> list[Refusal]:
+        """One refusal for each name in `lost`."""
+        return [lost_name(name, message) for name, (_, message) in self.lost.items()]
+
+
+@dataclasses.dataclass(slots=True)
+class ServiceEntries:
+    """The registrations of one service, each with its lease."""
+
+    entries: dict[str, tuple[Listed, Lease]] = dataclasses.field(default_factory=dict)
+    size: int = 0
+    revision: int = 0
+    listed: list[Listed] | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NameEntry:
+    """A bound name: the registration, when it was bound, and the lease that holds it."""
+
+    registration: str
+    bound_at: float
+    lease: Lease
+
+
+def lost_name(name: str, message: str) -> Refusal:
+    """The refusal for a name that another process has taken."""
+    return Refusal(name, True, Code.ABORTED, message)

@@ -1,0 +1,327 @@
+"""A client's connection to one of its registries: a session, a lease that it renews, and a watch for each service.
+
+The session shows whether the registry is there. As soon as one begins, the client registers everything again, so a
+restarted registry is complete at once. `registry` combines several replicas into one registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import errno
+import logging
+import random
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol
+
+from rpcfw.client import Client
+from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.naming.address import url_of
+from rpcfw.naming.desired_state import DesiredState
+from rpcfw.naming.interface import LEASE_S, Granted, NameService, Refusal, Terms
+from rpcfw.naming.snapshot_reader import SnapshotReader
+from rpcfw.naming.view import Entries
+from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
+from rpcfw.registry.remote import Backoff, end_all
+
+log = logging.getLogger("rpcfw.registry")
+
+_MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
+_FIRST_PAUSE_S, _PAUSE_S = 0.1, 0.5
+"""Time before a new session, less up to half as jitter. The first is short: a call waits 2 s for its first server."""
+
+
+class ReplicaObserver(Protocol):
+    """Is told what a replica learns. Its methods are called on the loop and must not block."""
+
+    def snapshot_received(
+        self,
+        replica: RegistryReplica,
+        service: str,
+        entries: Entries | None,
+        settled_at: float,
+        is_alone: bool,
+    ) -> None:
+        """The registry has sent the registrations of a service; None when they have not changed. See `View.update`."""
+        ...
+
+    def registry_restarted(self, replica: RegistryReplica) -> None:
+        """The registry was restarted and has lost what it knew."""
+        ...
+
+    def status_changed(self, replica: RegistryReplica) -> None:
+        """One of the replica's attributes has changed."""
+        ...
+
+    def name_lost(self, refusal: Refusal) -> None:
+        """A name that this process had bound is now bound by another."""
+        ...
+
+
+class RegistryReplica:
+    """One registry.
+
+    Args:
+        address: of its endpoint.
+        client: for this registry alone.
+        desired: what the registry should keep for this process.
+        observer: is told what is learned.
+        rng: for jitter.
+
+    Attributes:
+        url: its address in messages, such as ``rpcfw://10.0.0.5:7400``.
+        is_up: a session is open.
+        problem: why no session is open; empty while one is, and before the first attempt has failed.
+        confirmed: the number of the desired state that the registry has; -1 when it has none.
+        refused: the parts of it that the registry does not keep.
+        lease_s: the length of the lease.
+        fault: why the registry does not do what it is asked although a session is open; empty when it does.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        client: Client,
+        desired: DesiredState,
+        observer: ReplicaObserver,
+        rng: random.Random,
+    ) -> None:
+        self.address = address
+        self.url = url_of(address)
+        self.client = client
+        self.stub = client.stub(NameService)
+        self.is_up = False
+        self.problem = ""
+        self.confirmed = -1
+        self.refused: dict[tuple[bool, str], Refusal] = {}
+        self.lease_s = LEASE_S
+        self._faults: dict[str, str] = {}
+        """By task: the name of a service for its watch, "registering" for the lease."""
+        self._unavailable: set[str] = set()
+        """The tasks whose fault is that the registry is unavailable."""
+        self._desired = desired
+        self._observer = observer
+        self._rng = rng
+        self._run = ""
+        self._session: asyncio.Task[None] | None = None
+        self._renewing: asyncio.Task[None] | None = None
+        self._desired_changed = asyncio.Event()
+        self._watches: dict[str, asyncio.Task[None] | None] = {}
+        self._ending: set[asyncio.Task[None]] = set()
+
+    @property
+    def fault(self) -> str:
+        """See the class."""
+        return next(iter(self._faults.values()), "")
+
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether the client has to rely on another registry.
+
+        It cannot reach this one, or this one has lost the other members of a replicated registry.
+        """
+        return bool(self.problem) or (bool(self._faults) and self._faults.keys() == self._unavailable)
+
+    def describe(self, error: RpcError) -> str:
+        """A failed call to this registry as a sentence for users: which registry, why, and how to fix it."""
+        if error.origin is not Origin.CONNECTION or error.executed is not False:
+            return f"the registry {self.url}: {error.message}"
+        why = error.message
+        if error.details.get("errno") == errno.ECONNREFUSED:
+            why = "connection refused; is rpcfw registry running there?"
+        return f"the registry {self.url} cannot be reached: {why}"
+
+    def start(self) -> None:
+        """Open a session, and a new one whenever it ends. Does nothing when called again."""
+        if self._session is None:
+            self._session = self._task(self._keep_session(), f"rpcfw session with {self.address}")
+
+    def desired_changed(self) -> None:
+        """Tell the registry soon: the desired state has changed."""
+        self._desired_changed.set()
+
+    def watch(self, service: str) -> None:
+        """Watch a service."""
+        self._watches[service] = None
+        if self.is_up:
+            self._start_watch(service)
+
+    def unwatch(self, service: str) -> None:
+        """Stop watching a service."""
+        self._end(self._watches.pop(service, None))
+        self._faults.pop(service, None)
+        self._unavailable.discard(service)
+
+    async def close(self) -> None:
+        """End all tasks and close the client."""
+        tasks = [self._session, self._renewing, *self._watches.values(), *self._ending]
+        self._session = self._renewing = None
+        self._watches.clear()
+        await end_all(task for task in tasks if task is not None)
+        await self.client.close()
+
+    # ------------------------------------------------------------------------------------------------ the session
+
+    async def _keep_session(self) -> None:
+        pause_s = _FIRST_PAUSE_S
+        while True:
+            retry_after_s = 0.0
+            try:
+                async with contextlib.aclosing(self.stub.session()) as session:  # type: ignore[type-var]
+                    async for terms in session:
+                        pause_s = _FIRST_PAUSE_S
+                        self._session_began(terms)
+                reason = f"the registry {self.url} is shutting down"
+            except RpcError as error:
+                # From our own channel, or from the registry: do not trust it.
+                hint = error.details.get("retry_after_s")
+                retry_after_s = min(hint, _MAX_RETRY_HINT_S) if isinstance(hint, float) and hint > 0 else 0.0
+                was_tried = error.origin is not Origin.CONNECTION or not retry_after_s
+                reason = self.describe(error) if was_tried or not self.problem else self.problem
+            except Exception as error:  # a bug here must not end the registrations of this process
+                log.exception("the session with %s failed", self.address)
+                reason = f"{self.address}: the session failed with {error!r}: please report this"
+            self._session_ended(reason)
+            await asyncio.sleep(max(pause_s * self._rng.uniform(0.5, 1.0), retry_after_s))
+            pause_s = _PAUSE_S
+
+    def _session_began(self, terms: Terms) -> None:
+        self._stop_tasks()  # in case a registry sends its terms twice
+        if terms.run != self._run:
+            self._run = terms.run
+            self._observer.registry_restarted(self)
+        self.lease_s = _plausible(terms.lease_s, at_least_s=0.1, default_s=LEASE_S)
+        self.is_up, self.problem = True, ""
+        self._renewing = self._task(self._keep_registered(), f"rpcfw registrations at {self.address}")
+        for service in self._watches:
+            self._start_watch(service)
+        self._observer.status_changed(self)
+
+    def _session_ended(self, reason: str) -> None:
+        self._stop_tasks()
+        self.is_up, self.problem, self.confirmed = False, reason, -1
+        self._faults.clear()
+        self._unavailable.clear()
+        self._observer.status_changed(self)
+
+    def _stop_tasks(self) -> None:
+        self._end(self._renewing)
+        self._renewing = None
+        for service, task in self._watches.items():
+            self._end(task)
+            self._watches[service] = None
+
+    def _task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        # In an empty context: the task outlives the call that happened to start it.
+        return asyncio.get_running_loop().create_task(work, name=name, context=contextvars.Context())
+
+    def _end(self, task: asyncio.Task[None] | None) -> None:
+        if task is not None:
+            task.cancel()
+            self._ending.add(task)
+            task.add_done_callback(self._ending.discard)
+
+    async def _try(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
+        """Run one step of a task. When it fails, record the fault and return False."""
+        try:
+            await work()
+        except RpcError as error:
+            self._set_fault(what, self.describe(error), is_unavailable=error.code is Code.UNAVAILABLE)
+        except Exception as error:  # a bug here must not end the registrations of this process
+            log.exception("%s at %s failed", what, self.address)
+            self._set_fault(what, f"{self.address}: {what} failed with {error!r}: please report this")
+        else:
+            return True
+        return False
+
+    def _set_fault(self, what: str, fault: str, *, is_unavailable: bool = False) -> None:
+        (self._unavailable.add if is_unavailable else self._unavailable.discard)(what)
+        if self._faults.get(what, "") != fault:
+            if fault:
+                self._faults[what] = fault
+            else:
+                self._faults.pop(what, None)
+            self._observer.status_changed(self)
+
+    # ------------------------------------------------------------------------------------------------ the lease
+
+    async def _keep_registered(self) -> None:
+        """Register the desired state whenever it changes or was refused in part, and renew the lease in between."""
+        loop, backoff = asyncio.get_running_loop(), Backoff(self._rng)
+        while True:
+            self._desired_changed.clear()
+            must_register = self.confirmed != self._desired.number or bool(self.refused)
+            if must_register or self._desired:
+                if not await self._try("registering", self._register if must_register else self._renew):
+                    await self._change_until(loop.time() + backoff.next_s())
+                    continue
+                backoff.reset()
+            if self.confirmed == self._desired.number:
+                wait_s = self.lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
+                await self._change_until(loop.time() + wait_s)
+
+    async def _change_until(self, until: float) -> None:
+        """Wait until this time, or until the desired state changes."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                await self._desired_changed.wait()
+
+    async def _register(self) -> None:
+        number = self._desired.number
+        registrations, claims = self._desired.wanted()
+        granted = Granted(self.lease_s)
+        if registrations or claims or number:
+            granted = await self.stub.register(self._desired.lease, number, registrations, claims)
+        self._granted(number, granted)
+
+    async def _renew(self) -> None:
+        number = self.confirmed
+        granted = await self.stub.renew(self._desired.lease, number)
+        if granted is None:  # the registry does not know the lease: register again
+            self.confirmed = -1
+        else:
+            self._granted(number, granted)
+
+    def _granted(self, number: int, granted: Granted) -> None:
+        self.confirmed = number
+        self.lease_s = _plausible(granted.lease_s, at_least_s=0.1, default_s=LEASE_S)
+        self.refused = {(refusal.is_name, refusal.what): refusal for refusal in granted.refused}
+        for refusal in granted.refused:
+            if refusal.is_name and refusal.code == Code.ABORTED:
+                self._observer.name_lost(refusal)
+        # A name that is taken is an error for the caller of `bind`, not a fault of the registry. A full registry is.
+        full = [refusal.message for refusal in granted.refused if refusal.code == Code.RESOURCE_EXHAUSTED]
+        self._set_fault("registering", f"the registry {self.url}: {full[0]}" if full else "")
+        self._observer.status_changed(self)
+
+    # ------------------------------------------------------------------------------------------------ watches
+
+    def _start_watch(self, service: str) -> None:
+        self._end(self._watches.get(service))
+        self._watches[service] = self._task(
+            self._watch(service), f"rpcfw watch of {service} at {self.address}"
+        )
+
+    async def _watch(self, service: str) -> None:
+        backoff, reader = Backoff(self._rng), SnapshotReader(self.address, service)
+
+        async def read() -> None:
+            stream = self.stub.watch(service, self._run, reader.revision)
+            async with contextlib.aclosing(stream) as snapshots:  # type: ignore[type-var]
+                async for snapshot in snapshots:
+                    backoff.reset()
+                    self._set_fault(service, "")
+                    now = asyncio.get_running_loop().time()
+                    entries = reader.read(snapshot, now)
+                    settled_at = now + _plausible(snapshot.settling_s, at_least_s=0.0, default_s=0.0)
+                    self._observer.snapshot_received(self, service, entries, settled_at, snapshot.is_alone)
+
+        while True:
+            await self._try(service, read)
+            await asyncio.sleep(backoff.next_s())
+
+
+def _plausible(time_s: float, *, at_least_s: float, default_s: float) -> float:
+    """A duration that a registry has sent, or the default when it makes no sense."""
+    return time_s if at_least_s <= time_s <= _MAX_TIME_S else default_s

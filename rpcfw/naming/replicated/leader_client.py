@@ -1,0 +1,85 @@
+"""Sends a member's requests to the current leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, TypeVar
+
+from rpcfw.client import Client
+from rpcfw.errors import Code, RpcError
+from rpcfw.naming.replicated.contract import RegistryLeader
+
+if TYPE_CHECKING:
+    from rpcfw_raft import Member
+
+T = TypeVar("T")
+
+_LOOK_S = 0.05
+"""Interval for checking who leads, in case the leader hangs and is replaced during a request."""
+_FOR_CLIENTS = (
+    Code.ABORTED,
+    Code.FAILED_PRECONDITION,
+    Code.INVALID_ARGUMENT,
+    Code.RESOURCE_EXHAUSTED,
+)
+"""Errors about the request itself, which are passed on to the client."""
+
+
+class LeaderClient:
+    """Calls the leader, and repeats the call when another member takes over. All requests are idempotent.
+
+    Args:
+        member: the Raft member, which knows the leader.
+        own: this member's own service, used while it leads.
+        clients: clients for the other members, by address.
+    """
+
+    def __init__(self, member: Member, own: RegistryLeader, clients: Mapping[str, Client]) -> None:
+        self._member = member
+        self._own = own
+        self._clients = clients
+        self._stubs = {address: client.stub(RegistryLeader) for address, client in clients.items()}
+
+    async def ask(self, question: Callable[[RegistryLeader], Awaitable[T]], patience_s: float) -> T:
+        """Send a request to the leader.
+
+        Raises:
+            RpcError: UNAVAILABLE when no leader has answered within `patience_s`; otherwise the leader's error about
+                the request.
+        """
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + patience_s
+        while True:
+            status = self._member.status
+            leader = self._own if status.leader == status.address else self._stubs.get(status.leader or "")
+            if leader is not None:
+                asking = asyncio.ensure_future(question(leader))
+                try:
+                    while not asking.done() and self._member.status.leader == status.leader:
+                        await asyncio.wait([asking], timeout=min(_LOOK_S, max(0.0, ends_at - loop.time())))
+                        if loop.time() >= ends_at:
+                            break
+                    if asking.done():
+                        return asking.result()
+                except RpcError as error:
+                    if error.code in _FOR_CLIENTS:
+                        raise RpcError(error.code, error.message) from None
+                finally:
+                    asking.cancel()
+                    await asyncio.wait([asking])
+            if loop.time() >= ends_at:
+                raise RpcError(Code.UNAVAILABLE, self._why(status.voters))
+            await asyncio.sleep(_LOOK_S)
+
+    def _why(self, voters: tuple[str, ...]) -> str:
+        majority = len(voters) // 2 + 1
+        return (
+            f"{self._member.status.address} finds no leader, so nothing can be registered: {majority} of "
+            f"{', '.join(voters)} must run and reach each other"
+        )
+
+    async def close(self) -> None:
+        """Close all clients."""
+        for client in self._clients.values():
+            await client.close()

@@ -1,0 +1,80 @@
+"""Lets tasks wait until something changes. The code that changes it calls `notify`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+
+class Notifier:
+    """Wakes the tasks that wait for the next change. Its length is their number."""
+
+    __slots__ = ("_waiting",)
+
+    def __init__(self) -> None:
+        self._waiting: dict[asyncio.Future[bool], None] = {}  # in the order in which they came
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def notify(self) -> None:
+        """Wake all waiting tasks."""
+        for waiter in self._waiting:
+            _wake(waiter, True)
+
+    async def next_change(self) -> None:
+        """Wait for the next change."""
+        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[waiter] = None
+        try:
+            await waiter
+        finally:
+            del self._waiting[waiter]
+
+    async def changes_before(self, time: float) -> bool:
+        """Wait for the next change. False if there is none before this time of the loop's clock."""
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[bool] = loop.create_future()
+        self._waiting[waiter] = None
+        timer = loop.call_at(time, _wake, waiter, False) if time != math.inf else None
+        try:
+            return await waiter
+        finally:
+            del self._waiting[waiter]
+            if timer is not None:
+                timer.cancel()
+
+
+def _wake(waiter: asyncio.Future[bool], changed: bool) -> None:
+    if not waiter.done():
+        waiter.set_result(changed)
+
+
+class KeyedNotifier:
+    """A `Notifier` for each key, such as the name of a service. True while any task waits."""
+
+    def __init__(self) -> None:
+        self._notifiers: dict[str, Notifier] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._notifiers)
+
+    def notify(self, key: str) -> None:
+        """Wake the tasks that wait for a key."""
+        notifier = self._notifiers.get(key)
+        if notifier is not None:
+            notifier.notify()
+
+    def notify_all(self) -> None:
+        """Wake all waiting tasks."""
+        for notifier in self._notifiers.values():
+            notifier.notify()
+
+    async def next_change(self, key: str) -> None:
+        """Wait for the next change of a key."""
+        notifier = self._notifiers.setdefault(key, Notifier())
+        try:
+            await notifier.next_change()
+        finally:
+            if not notifier:
+                self._notifiers.pop(key, None)

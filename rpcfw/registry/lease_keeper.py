@@ -1,0 +1,248 @@
+"""Keeps the registrations of one process in a store with leases: it makes and renews them, and removes them at the end.
+
+One task does all of it in order, so that two operations on a key never race. It compares the desired registrations with
+what the store was told and works off the differences, through any number of outages: the reconciling loop of
+Kubernetes' controllers. A `LeaseStore` talks to the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from typing import Protocol
+
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import Backoff, StoreUnavailable, bytes_of, end_all
+
+log = logging.getLogger("rpcfw.registry")
+
+RENEWALS_PER_LEASE = 3
+LEAVING_S = 1.0
+"""How long leaving a block waits for the store. What is not removed by then is removed later, or expires."""
+
+
+class LeaseStore(Protocol):
+    """Keeps the registrations of one process while their leases are renewed. Each method may raise StoreUnavailable."""
+
+    async def put(self, registration: Registration) -> None:
+        """Store a registration, in place of any other under its key."""
+        ...
+
+    async def remove(self, registration: Registration) -> None:
+        """Remove the registration's key, unless another process has taken it over."""
+        ...
+
+    async def renew(self, registrations: Collection[Registration]) -> Iterable[str]:
+        """Renew the leases of these registrations. Gives the keys of those that the store has lost."""
+        ...
+
+    async def end(self) -> None:
+        """All registrations are removed: release whatever else is held in the store."""
+        ...
+
+
+class _Block:
+    """One ``register`` block. `known` is done once the store has its registration."""
+
+    __slots__ = ("known", "registration")
+
+    def __init__(self, registration: Registration, known: asyncio.Future[None]) -> None:
+        self.registration = registration
+        self.known = known
+
+
+class LeaseKeeper:
+    """The registrations of one process in one store.
+
+    Args:
+        store: where they are kept.
+        lease_s: length of the lease; it is renewed after a third of that.
+        timeout_s: how long entering `register` waits for the store.
+        report: called with each problem as a sentence, and with an empty text when it is over.
+        rng: for the jitter of renewals and retries.
+        check: raises ValueError for a registration that the store cannot keep.
+    """
+
+    def __init__(
+        self,
+        store: LeaseStore,
+        *,
+        lease_s: float,
+        timeout_s: float,
+        report: Callable[[str], None],
+        rng: random.Random,
+        check: Callable[[Registration], object] = bytes_of,
+    ) -> None:
+        self._check = check
+        self._store = store
+        self._lease_s = lease_s
+        self._timeout_s = timeout_s
+        self._report = report
+        self._rng = rng
+        self._backoff = Backoff(rng)
+        self._held: dict[str, list[_Block]] = {}
+        self._differing: dict[str, Registration] = {}
+        """Keys whose state in the store may differ from the desired one, each with its last desired registration."""
+        self._leaving: dict[str, list[asyncio.Future[None]]] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
+        self._problem = ""
+        self._renew_at = 0.0
+        self._closed = False
+
+    @contextlib.asynccontextmanager
+    async def register(self, registration: Registration) -> AsyncIterator[None]:
+        """Keep a registration while the block runs; see `Registry.register`."""
+        if self._closed:
+            raise RpcError(
+                Code.FAILED_PRECONDITION, "the registry is closed: register before close, or open another"
+            )
+        try:
+            bytes_of(registration)
+            self._check(registration)
+        except ValueError as error:
+            raise RpcError(Code.INVALID_ARGUMENT, str(error), executed=False) from None
+        block = _Block(registration, asyncio.get_running_loop().create_future())
+        self._held.setdefault(registration.key, []).append(block)
+        self._mark_changed(registration)
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await block.known
+        except TimeoutError:
+            self._drop(block)
+            raise RpcError(Code.UNAVAILABLE, self._why_not_registered(registration), executed=False) from None
+        except BaseException:
+            self._drop(block)
+            raise
+        try:
+            yield
+        finally:
+            if self._drop(block):
+                await self._until_removed(registration.key)
+
+    async def close(self) -> None:
+        """Remove all registrations, for at most `LEAVING_S`, and end. May be called again."""
+        self._closed = True
+        for block in [block for stack in self._held.values() for block in stack]:
+            self._drop(block)
+        task, self._task = self._task, None
+        if task is not None:
+            if not self._problem:
+                await asyncio.wait([task], timeout=LEAVING_S)
+            await end_all([task])
+        for key in [*self._leaving]:
+            self._removed(key)
+        self._differing.clear()
+        self._report("")
+
+    # ------------------------------------------------------------------------------------ the desired state
+
+    def _desired(self, key: str) -> _Block | None:
+        stack = self._held.get(key)
+        return stack[-1] if stack else None
+
+    def _drop(self, block: _Block) -> bool:
+        """A block is left. True when the desired state has changed by it."""
+        key = block.registration.key
+        stack = self._held.get(key, [])
+        if block not in stack:
+            return False  # the registry was closed meanwhile
+        was_desired = stack[-1] is block
+        stack.remove(block)
+        if not stack:
+            del self._held[key]
+        if not block.known.done():
+            block.known.cancel()
+        if was_desired:
+            self._mark_changed(block.registration)
+        return was_desired
+
+    def _mark_changed(self, registration: Registration) -> None:
+        self._differing[registration.key] = registration
+        self._changed.set()
+        if self._task is None or self._task.done():
+            self._renew_at = asyncio.get_running_loop().time() + self._lease_s / RENEWALS_PER_LEASE
+            self._task = asyncio.create_task(self._run(), name="rpcfw registrations")
+
+    async def _until_removed(self, key: str) -> None:
+        """Wait until the store has removed the registration of a block that was left, for at most `LEAVING_S`."""
+        waiter = asyncio.get_running_loop().create_future()
+        self._leaving.setdefault(key, []).append(waiter)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVING_S):
+                await waiter
+
+    def _removed(self, key: str) -> None:
+        for waiter in self._leaving.pop(key, ()):
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def _why_not_registered(self, registration: Registration) -> str:
+        why = self._problem or "the store does not answer"
+        return f"{registration.key} could not be registered within {self._timeout_s:g} s: {why}"
+
+    # ------------------------------------------------------------------------------------ the task
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while self._held or self._differing:
+            self._changed.clear()
+            try:
+                await self._reconcile()
+            except StoreUnavailable as error:
+                self._set_problem(str(error))
+                await self._change_until(loop.time() + self._backoff.next_s())
+                continue
+            except Exception as error:  # a bug in a store must not end the registrations of this process
+                problem = f"keeping registrations failed with {error!r}: please report this"
+                if problem != self._problem:
+                    log.exception("keeping the registrations of this process failed")
+                self._set_problem(problem)
+                await self._change_until(loop.time() + self._backoff.next_s())
+                continue
+            self._set_problem("")
+            self._backoff.reset()
+            if not self._held and not self._differing:
+                with contextlib.suppress(StoreUnavailable):
+                    await self._store.end()
+                continue
+            await self._change_until(self._renew_at)
+
+    async def _change_until(self, until: float) -> None:
+        """Wait until this time, or until the desired state changes: a new registration must not wait for a backoff."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                await self._changed.wait()
+
+    async def _reconcile(self) -> None:
+        """Renew the leases if it is time, then send the store all differences."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._renew_at and self._held:
+            desired = {key: stack[-1].registration for key, stack in self._held.items()}
+            kept = [registration for key, registration in desired.items() if key not in self._differing]
+            if kept:
+                for key in await self._store.renew(kept):
+                    self._differing.setdefault(key, desired[key])
+            self._renew_at = now + self._lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
+        while self._differing:
+            key, last = next(iter(self._differing.items()))
+            block = self._desired(key)
+            if block is not None:
+                await self._store.put(block.registration)
+            else:
+                await self._store.remove(last)
+            if self._desired(key) is not block:
+                continue  # it changed during the request: send the new state too
+            self._differing.pop(key, None)
+            for waiting in self._held.get(key, ()):
+                if not waiting.known.done():
+                    waiting.known.set_result(None)
+            self._removed(key)
+
+    def _set_problem(self, problem: str) -> None:
+        self._problem = problem
+        self._report(problem)

@@ -1,0 +1,92 @@
+"""The connection to a registry's server: its address and TLS settings from a URL, and error messages with their fix.
+
+The only I/O here is reading certificate files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import ssl
+from collections.abc import Iterator, Mapping
+
+from rpcfw.endpoint import without_password
+
+TLS_OPTIONS = ("ca", "cert", "key")
+_OTHER_NAME = frozenset({62, 64})
+"""X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH of OpenSSL."""
+
+
+def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
+    """A TLS context with the files that ``ca``, ``cert`` and ``key`` name. Raises ValueError for an unusable file."""
+    ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
+    if key and not cert:
+        raise ValueError(f"{without_password(url)!r}: key belongs to a certificate: name it with cert=FILE")
+    with _naming_files(url, f"ca={ca}"):
+        context = ssl.create_default_context(cafile=ca)
+    if cert:
+        with _naming_files(url, f"cert={cert}" + (f" with key={key}" if key else "")):
+            context.load_cert_chain(cert, key, password=_no_password)
+    return context
+
+
+@contextlib.contextmanager
+def _naming_files(url: str, files: str) -> Iterator[None]:
+    """Add the names of the files to an error of ssl, which does not have them."""
+    try:
+        yield
+    except OSError as error:
+        raise ValueError(
+            f"{without_password(url)!r}: {files} cannot be used: {_reason(error)}; give PEM files that exist"
+        ) from error
+
+
+def system_error(error: BaseException | None) -> OSError | None:
+    """The operating system's error behind a library's exception; None when there is none."""
+    while error is not None and not (isinstance(error, OSError) and error.errno):
+        error = error.__cause__ or error.__context__
+    while error is not None and isinstance(error.__cause__, OSError):
+        error = error.__cause__  # aiohttp's errors are subclasses of OSError
+    return error
+
+
+def connection_problem(error: OSError, check: str) -> str:
+    """Describe an error of the system, the resolver or OpenSSL, with what to check: `check`, or a hint about TLS.
+
+    The error numbers overlap: OpenSSL's 1 is not EPERM.
+    """
+    if isinstance(error, ssl.SSLCertVerificationError):
+        fix = (
+            "name the host as the certificate has it"
+            if error.verify_code in _OTHER_NAME
+            else "give the root certificate that signed it with ca="
+        )
+        return f"its certificate was refused: {error.verify_message.rstrip('.')}; {fix}"
+    if isinstance(error, ssl.SSLError):
+        return (
+            f"TLS failed: {_reason(error)}; check that it speaks TLS there, and whether it asks for a certificate "
+            "(cert=, key=)"
+        )
+    return f"{_reason(error)}; {check}"
+
+
+def host_and_port(text: str, default_port: int) -> tuple[str, int]:
+    """Parse ``host:port`` of a URL. The port is optional, and an IPv6 address has brackets. Raises ValueError."""
+    host, colon, port = text.rpartition(":")
+    if not colon or text.endswith("]"):
+        host, port = text, str(default_port)
+    if not host or not (port.isascii() and port.isdigit() and 0 < int(port) < 65536):
+        raise ValueError(f"{text!r} is not host:port: write 127.0.0.1:{default_port}")
+    return host.strip("[]"), int(port)
+
+
+def _reason(error: OSError) -> str:
+    if isinstance(error, ssl.SSLError):
+        return (error.reason or str(error)).replace("_", " ").lower()
+    said = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
+    return said.lower()
+
+
+def _no_password() -> str:
+    # Without this, OpenSSL would prompt for the password at the terminal.
+    raise OSError("the key is encrypted")

@@ -1,0 +1,52 @@
+"""ByteQueue: the bytes in a socket's buffer. They are kept in chunks, and copied only when chunks are joined."""
+
+from __future__ import annotations
+
+from collections import deque
+
+Data = bytes | memoryview
+
+
+class ByteQueue:
+    """Bytes, first in, first out.
+
+    Attributes:
+        size: how many.
+    """
+
+    __slots__ = ("_chunks", "size")
+
+    def __init__(self) -> None:
+        self._chunks: deque[Data] = deque()
+        self.size = 0
+
+    def append(self, data: Data) -> None:
+        """Add bytes, which must not be changed afterwards."""
+        if data:
+            self._chunks.append(data)
+            self.size += len(data)
+
+    def take(self, limit: int) -> Data:
+        """Remove and return the next bytes, up to this number."""
+        chunks = self._chunks
+        if len(chunks) == 1 and self.size <= limit:
+            self.size = 0
+            return chunks.popleft()
+        parts: list[Data] = []
+        size = 0
+        while chunks and size < limit:
+            part = chunks[0]
+            if len(part) > limit - size:
+                view = memoryview(part)
+                part, chunks[0] = view[: limit - size], view[limit - size :]
+            else:
+                chunks.popleft()
+            parts.append(part)
+            size += len(part)
+        self.size -= size
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def clear(self) -> None:
+        """Remove all."""
+        self._chunks.clear()
+        self.size = 0

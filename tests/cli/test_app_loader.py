@@ -1,0 +1,355 @@
+"""What `rpcfw run TARGET` can name."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import rpcfw
+from rpcfw.cli.app_loader import load, load_to_serve, opened
+from rpcfw.cli.notation import DEFAULT_ENDPOINT
+from rpcfw.cli.output import CommandError
+from tests.cli.conftest import Rpcfw
+
+MODULE = """
+import abc
+from typing import Protocol
+import rpcfw
+
+@rpcfw.service("a.Contract")
+class Contract(Protocol):
+    async def one(self) -> int: ...
+
+class Fulfils(Contract):
+    async def one(self) -> int:
+        return 1
+
+@rpcfw.service
+class Alone:
+    def __init__(self, count: int = 0) -> None:
+        self.count = count
+    async def two(self) -> int:
+        return 2
+
+@rpcfw.service
+class Abstract(abc.ABC):
+    @abc.abstractmethod
+    async def three(self) -> int: ...
+
+class Needy(Contract):
+    def __init__(self, database: str) -> None: ...
+    async def one(self) -> int:
+        return 1
+
+class Plain:
+    pass
+
+class Box:
+    alone = Alone(5)
+
+instance = Alone(7)
+several = [Alone, Fulfils()]
+server = rpcfw.serve(Alone(), listen="mem://target")
+
+def factory():
+    return Alone(8)
+
+async def later():
+    return [Alone(9), Fulfils()]
+
+def needy(database):
+    return Alone()
+"""
+
+
+@pytest.fixture(autouse=True)
+def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The module as target.py and as package.inner, in the current folder, forgotten afterwards."""
+    package = tmp_path / "package"
+    package.mkdir()
+    (package / "__init__.py").write_text("")
+    (package / "inner.py").write_text(MODULE)
+    (tmp_path / "targets.py").write_text(MODULE)
+    (tmp_path / "two.py").write_text("import rpcfw\none, other = rpcfw.serve(), rpcfw.serve()\n")
+    (tmp_path / "json.py").write_text("")
+    (tmp_path / "broken.py").write_text("\n1/0\n")
+    (tmp_path / "needs.py").write_text("import not_installed_at_all\n")
+    (tmp_path / "contract.py").write_text("from targets import Alone\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    before = set(sys.modules)
+    yield
+    for name in set(sys.modules) - before:
+        if (
+            str(tmp_path)
+            in f"{getattr(sys.modules[name], '__file__', '')}{getattr(sys.modules[name], '__path__', '')}"
+        ):
+            del sys.modules[name]
+
+
+async def served(target: str) -> list[str]:
+    """The classes of what is served, with what tells instances apart."""
+    async with opened(load(target)) as found:
+        assert isinstance(found.served, list)
+        return [f"{type(thing).__name__}{getattr(thing, 'count', '')}" for thing in found.served]
+
+
+@pytest.mark.parametrize(
+    ("thing", "expected"),
+    [
+        ("Alone", ["Alone0"]),
+        ("Fulfils", ["Fulfils"]),
+        ("instance", ["Alone7"]),
+        ("Box.alone", ["Alone5"]),
+        ("several", ["Alone0", "Fulfils"]),
+        ("factory", ["Alone8"]),
+        ("later", ["Alone9", "Fulfils"]),
+    ],
+)
+@pytest.mark.parametrize(
+    "where", ["targets", "targets.py", "./targets.py", "package.inner", "package/inner.py"]
+)
+async def test_a_thing_of_a_module_or_file_is_served(where: str, thing: str, expected: list[str]) -> None:
+    assert await served(f"{where}:{thing}") == expected
+
+
+async def test_a_server_is_taken_as_it_is() -> None:
+    async with opened(load("targets:server")) as found:
+        assert found == (sys.modules["targets"].server, False)
+
+
+async def test_without_a_thing_the_concrete_service_classes_of_the_module_are_served(tmp_path: Path) -> None:
+    path = tmp_path / "targets.py"
+    path.write_text(without_server(path).replace("class Needy(Contract)", "class Needy"))
+    assert await served("targets.py") == ["Fulfils", "Alone0"]
+
+
+def without_server(path: Path) -> str:
+    return path.read_text().replace("server =", "server = lambda:")
+
+
+GUARDED = """
+import rpcfw
+
+def check(handler):
+    return handler
+
+@rpcfw.service
+class Mine:
+    async def one(self) -> int:
+        return 1
+"""
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "server = rpcfw.serve(Mine(), middleware=[check])",
+        "server = also = rpcfw.serve(Mine(), middleware=[check])",
+        "from targets import server",
+        "server = rpcfw.serve(Mine())\nif __name__ == '__main__':\n    1/0",
+    ],
+)
+async def test_the_server_of_a_module_is_what_is_served(
+    tmp_path: Path, ending: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "guarded.py").write_text(GUARDED + ending)
+    found = load("guarded.py")
+    assert found is sys.modules["guarded"].server
+    is_left_out = "not served: Mine; guarded.py:server is served, and does not include it\n"
+    assert capsys.readouterr().err == (is_left_out if "import server" in ending else "")
+
+
+@pytest.mark.parametrize(
+    ("ending", "place"),
+    [
+        (
+            "def main():\n    return rpcfw.serve(Mine(), middleware=[check])",
+            "middleware (line 12, in main())",
+        ),
+        (
+            "async def main():\n    from rpcfw import serve\n    serve(middleware=[check])",
+            "middleware (line 13, in main())",
+        ),
+        (
+            "if __name__ == '__main__':\n    rpcfw.Server(middleware=[check])",
+            "middleware (line 12, at its top level)",
+        ),
+        (
+            "OPTIONS = {'middleware': [check]}\ndef main():\n    rpcfw.serve(**OPTIONS)",
+            "middleware (line 13, in main())",
+        ),
+        ("def main():\n    rpcfw.serve(Mine(), lifespan=check)", "lifespan (line 12, in main())"),
+        ("services = [Mine()]\nmiddleware = [check]", "middleware (the list 'middleware')"),
+    ],
+)
+async def test_a_class_is_not_served_silently_without_the_middleware_of_its_module(
+    tmp_path: Path, ending: str, place: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "guarded.py").write_text(GUARDED + ending)
+    with pytest.raises(CommandError) as caught:
+        load("guarded.py")
+    assert f"guarded.py has {place} that `rpcfw run guarded.py` would leave out" in str(caught.value)
+    async with load_to_serve("guarded.py:Mine", float):
+        pass
+    warning = f"warning: guarded.py:Mine is served without the {place} of guarded.py\n"
+    assert capsys.readouterr().err == (warning if "middleware" in place else "")
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "def main():\n    return rpcfw.serve(Mine(), middleware=[], lifespan=None)",
+        "def ask():\n    return rpcfw.connect('tcp://127.0.0.1:1', middleware=[check])",
+        "middleware = [check]\ndef ask():\n    rpcfw.connect('tcp://127.0.0.1:1', middleware=middleware)",
+        "from rpcfw import middleware",
+    ],
+)
+async def test_middleware_of_clients_keeps_no_class_from_being_served(tmp_path: Path, ending: str) -> None:
+    (tmp_path / "guarded.py").write_text(GUARDED + ending)
+    assert await served("guarded.py") == ["Mine"]
+
+
+async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is_served(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}server = rpcfw.serve(Mine())")
+    for target, listen in (("guarded.py:server", "tcp://127.0.0.1:0"), ("guarded.py", DEFAULT_ENDPOINT)):
+        async with load_to_serve(target, float) as found:
+            assert isinstance(found.served, rpcfw.Server)
+            assert [str(endpoint) for endpoint in found.served.listen] == [listen]
+
+
+@pytest.mark.parametrize(
+    ("target", "said"),
+    [
+        ("targets", "Fulfils and Needy of targets both serve 'a.Contract'; name one of them: targets:Needy"),
+        ("targets:Nothing", "targets has no 'Nothing'; its services are Fulfils, Alone, Needy"),
+        (
+            "targets:Needy",
+            "targets:Needy cannot be made without arguments: missing a required argument: 'database'",
+        ),
+        ("targets:needy", "targets:needy cannot be called without arguments"),
+        ("targets:Contract", "targets:Contract is an interface; name a class that implements it"),
+        ("targets:Abstract", "targets:Abstract is an interface"),
+        ("targets:Plain", "targets:Plain cannot be served; name a class decorated with @rpcfw.service"),
+        ("contract", "contract defines no class to serve"),
+        ("nowhere", "no module named 'nowhere'"),
+        ("nowhere.py", "no file"),
+        ("", "'' names no module"),
+        ("two.py", "two has 2 servers, one and other; name one of them: two:one"),
+        ("broken.py", "broken.py:2: ZeroDivisionError: division by zero"),
+        ("needs.py", "needs.py:1: ModuleNotFoundError: No module named 'not_installed_at_all'"),
+        ("json.py", "json is the name of"),
+    ],
+)
+async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target: str, said: str) -> None:
+    (tmp_path / "targets.py").write_text(without_server(tmp_path / "targets.py"))
+    with pytest.raises(CommandError) as caught:
+        await served(target)
+    assert said in str(caught.value)
+
+
+def test_a_module_in_utf_16_is_told_as_such(rpcfw: Rpcfw, folder: Path) -> None:
+    (folder / "wide.py").write_bytes("import rpcfw\n".encode("utf-16-le"))
+    for command in (
+        ["run", "wide.py"],
+        ["gen", "wide.py", "--schema"],
+        ["sim", "run", "wide.py:x", "--seed", "1"],
+    ):
+        assert "save the file as UTF-8, it is UTF-16" in rpcfw(*command).err
+
+
+OPEN = """
+import contextlib
+import rpcfw
+
+events = []
+
+@rpcfw.service
+class Shop:
+    async def __aenter__(self):
+        events.append("open")
+        return self
+    async def __aexit__(self, *error):
+        events.append("closed")
+    async def one(self) -> int:
+        return 1
+
+@rpcfw.service
+class Cart:
+    async def one(self) -> int:
+        return 1
+
+shop = Shop()
+
+def create():
+    return [shop, Cart()]
+
+def create_server():
+    return rpcfw.serve(shop)
+
+async def create_later():
+    return await shop.__aenter__()
+
+@contextlib.asynccontextmanager
+async def shared():
+    async with shop:
+        yield [shop, Cart()]
+
+@contextlib.asynccontextmanager
+async def shared_server():
+    async with shop:
+        yield rpcfw.serve(shop, Cart())
+
+def with_lifespan():
+    return rpcfw.serve(shop, lifespan=shop)
+
+async def undecorated():
+    yield shop
+
+@contextlib.contextmanager
+def plain():
+    yield shop
+"""
+
+
+@pytest.mark.parametrize(
+    ("thing", "expected"),
+    [
+        ("Shop", ["open", "closed"]),
+        ("shop", ["open", "closed"]),
+        ("create", ["open", "closed"]),
+        ("create_server", ["open", "closed"]),
+        ("shared", ["open", "closed"]),
+        ("shared_server", ["open", "closed"]),
+        ("create_later", ["open"]),  # it has entered the shop, and may have its own way to leave it
+        ("with_lifespan", []),  # the server does
+    ],
+)
+async def test_what_is_served_is_entered_once(tmp_path: Path, thing: str, expected: list[str]) -> None:
+    (tmp_path / "opening.py").write_text(OPEN)
+    found = load(f"opening.py:{thing}")
+    events = sys.modules["opening"].events
+    async with opened(found) as shown:
+        assert events == expected[:1]
+        assert shown.has_lifespan == (thing != "create_later")
+    assert events == expected
+
+
+@pytest.mark.parametrize(
+    ("thing", "fix"),
+    [
+        ("undecorated", "undecorated lacks a decorator: put @contextlib.asynccontextmanager above it"),
+        ("plain", "plain is no async context manager: make it async def"),
+    ],
+)
+async def test_what_is_no_async_context_manager_yet_is_told_how_to_become_one(
+    tmp_path: Path, thing: str, fix: str
+) -> None:
+    (tmp_path / "opening.py").write_text(OPEN)
+    with pytest.raises(CommandError, match=fix):
+        await served(f"opening.py:{thing}")

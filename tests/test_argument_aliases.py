@@ -1,0 +1,33 @@
+"""Older names of arguments: they do what the newer ones do, and never both at once."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+
+from rpcfw import ClusterOptions
+from rpcfw.detector import HeartbeatTimeout
+
+
+def test_an_older_name_gives_reads_and_replaces_a_field() -> None:
+    options = ClusterOptions(linger_s=7.0)
+    assert options == ClusterOptions(stale_node_grace_s=7.0)
+    assert options.linger_s == options.stale_node_grace_s == 7.0
+    assert dataclasses.replace(options, linger_s=8.0).stale_node_grace_s == 8.0
+    assert dataclasses.replace(options, stale_node_grace_s=9.0).linger_s == 9.0
+    assert dataclasses.replace(options, wait_s=1.0).linger_s == 7.0
+
+
+def test_an_argument_keeps_its_place_and_is_shown_by_its_name() -> None:
+    options = ClusterOptions((), 3.0, 5)
+    assert options.misses == options.max_missed_heartbeats == 5
+    assert "max_missed_heartbeats=5" in repr(options)
+    assert "misses=" not in repr(options)
+
+
+def test_both_names_of_an_argument_are_refused() -> None:
+    with pytest.raises(TypeError, match=r"got max_missed_heartbeats and misses=2, .* leave misses out"):
+        ClusterOptions(max_missed_heartbeats=3, misses=2)
+    with pytest.raises(TypeError, match=r"^HeartbeatTimeout\(\) got .* leave misses out"):
+        HeartbeatTimeout(3.0, 3, misses=2)
