@@ -17,8 +17,6 @@ import dataclasses
 import importlib.util
 import json
 import os
-import random
-import socket
 import statistics
 import sys
 import tempfile
@@ -30,6 +28,7 @@ from benchmarks import machine
 from benchmarks.processes import Process, SubjectFailed
 from benchmarks.subject import Sample
 from benchmarks.tables import Table, number
+from examples.ports import free_port
 
 SERVERS = 3
 DEPTHS = (1, 64, 1000)
@@ -66,25 +65,13 @@ TUNED_PEER = Subject("PySyncObj tuned, no disk", "on_pysyncobj", flags=("--tuned
 Samples = dict[tuple[str, int], list[Sample]]
 
 
-def free_ports(count: int) -> list[int]:
-    """Unused ports on loopback, below the range that the system uses for outgoing connections."""
-    found: list[int] = []
-    for port in random.SystemRandom().sample(range(20_000, 32_000), 1000):
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            found.append(port)
-            if len(found) == count:
-                return found
-    raise OSError("there are no free ports on 127.0.0.1")
-
-
 @contextlib.contextmanager
 def client_of(subject: Subject, folder: Path) -> Iterator[tuple[Process, list[int]]]:
     """Start the servers and a client.
 
     Returns the client when it is ready, with the process ids of the servers. Raises SubjectFailed.
     """
-    places = [f"{subject.scheme}127.0.0.1:{port}" for port in free_ports(SERVERS)]
+    places = [f"{subject.scheme}127.0.0.1:{free_port()}" for _ in range(SERVERS)]
     with contextlib.ExitStack() as stack:
 
         def start(role: str, *arguments: str) -> Process:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import rpcfw
+from examples.ports import free_port
 from rpcfw import Client, ClusterOptions, Endpoint
 from rpcfw.cluster.events import EventKind
 from rpcfw.middleware import Broadcast
@@ -14,7 +15,7 @@ from rpcfw.registry import MemoryRegistry, MemoryStore, Registration
 from tests.calls.place import until
 from tests.cluster.fleet import Desk
 from tests.registry.name_server import own_name_server
-from tests.registry.servers import Relay, free_port
+from tests.registry.servers import Relay
 
 PATIENCE_S = 20.0
 

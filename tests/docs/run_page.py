@@ -19,7 +19,6 @@ import os
 import re
 import shlex
 import signal
-import socket
 import sys
 import tempfile
 import traceback
@@ -28,6 +27,7 @@ from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import Iterator
 from pathlib import Path
 
+from examples.ports import free_port
 from tests.docs.pages import ROOT, Block, blocks_of, matches
 
 _PORTS = re.compile(r"(?<=:)7\d{3}\b")
@@ -53,12 +53,7 @@ class Ports:
     """Ports as the page has them, 7000 and its like, and the free ones that take their place while it runs."""
 
     def __init__(self, text: str) -> None:
-        self._free: dict[str, str] = {}
-        with contextlib.ExitStack() as taken:
-            for port in sorted({"7000", *_PORTS.findall(text)}):
-                holder = taken.enter_context(socket.socket())
-                holder.bind(("127.0.0.1", 0))
-                self._free[port] = str(holder.getsockname()[1])
+        self._free = {port: str(free_port()) for port in {"7000", *_PORTS.findall(text)}}
 
     def real(self, text: str) -> str:
         """The text with the free ports."""

@@ -19,10 +19,11 @@ from pathlib import Path
 
 import uvloop
 
+from examples.ports import free_port
 from tests.faults.cluster import offices, under_load
 from tests.faults.processes import Server, running
 from tests.faults.report import Result, judge, print_report, show
-from tests.registry.servers import Etcd, RealServer, Redis, free_port, owned
+from tests.registry.servers import Etcd, RealServer, Redis, owned
 
 AWAY_S = 3.0
 """How long a registry is away."""

@@ -13,7 +13,6 @@ import contextlib
 import os
 import random
 import signal
-import socket
 import sqlite3
 import sys
 import tempfile
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import rpcfw
+from examples.ports import free_url
 from examples.transactions.contract import Coordinator
 from examples.transactions.shop import servers
 from examples.transactions.shop.audit import audit
@@ -62,11 +62,7 @@ async def serve(name: str, folder: Path, urls: dict[str, str]) -> None:
 
 def free_urls(names: Iterable[str] = servers.TABLES) -> dict[str, str]:
     """A free port for each server."""
-    with contextlib.ExitStack() as stack:
-        sockets = {name: stack.enter_context(socket.socket()) for name in names}
-        for one in sockets.values():
-            one.bind(("127.0.0.1", 0))
-        return {name: f"tcp://127.0.0.1:{one.getsockname()[1]}" for name, one in sockets.items()}
+    return {name: free_url() for name in names}
 
 
 class Run:

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -18,26 +16,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from examples.ports import free_port
 from rpcfw.registry import Registry, open_registry
 from rpcfw.testing.registry_places import registration
 
 STARTING_S = 15.0
 _POLL_S = 0.02
-_PORTS = range(20_000, 32_000)
 ETCD, REDIS = "/usr/bin/etcd", "/usr/bin/redis-server"
-
-
-def free_port() -> int:
-    """A port of loopback that nobody listens on at this moment.
-
-    It lies below those that systems give to outgoing connections, which come and go, and is drawn by chance, since
-    other processes may be looking for one too.
-    """
-    for port in random.SystemRandom().sample(_PORTS, len(_PORTS)):
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise OSError(f"no free port between {_PORTS.start} and {_PORTS.stop} on 127.0.0.1; end what holds them")
 
 
 class RealServer:

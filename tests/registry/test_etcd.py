@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from examples.ports import free_port
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, etcd_gateway, etcd_watch, lease_keeper
@@ -17,7 +18,7 @@ from rpcfw.registry.etcd_gateway import Gateway, RangeResponse, TxnResponse, bas
 from rpcfw.testing import registry_contract, registry_failures
 from rpcfw.testing.registry_expectations import Watch, opened
 from rpcfw.testing.registry_places import Check, Outages, Store, registration
-from tests.registry.servers import Dying, Etcd, ServerPlace, free_port, owned
+from tests.registry.servers import Dying, Etcd, ServerPlace, owned
 
 LOSING = (
     registry_failures.a_watch_goes_on_after_an_outage,

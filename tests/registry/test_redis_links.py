@@ -13,6 +13,7 @@ import pytest
 import trustme
 from redis.exceptions import NoPermissionError, ResponseError
 
+from examples.ports import free_port
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry, redis_watch
 from rpcfw.registry.redis import RedisRegistry
@@ -20,7 +21,7 @@ from rpcfw.registry.redis_client import open_clients
 from rpcfw.registry.redis_errors import COMMANDS, unavailable
 from rpcfw.testing.registry_expectations import Watch, opened
 from rpcfw.testing.registry_places import ORDERS, registration
-from tests.registry.servers import Redis, RedisSentinel, Relay, ServerPlace, free_port, owned
+from tests.registry.servers import Redis, RedisSentinel, Relay, ServerPlace, owned
 from tests.registry.test_redis import command
 
 PATIENCE_S = 20.0

@@ -12,7 +12,8 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 from examples.consensus.demo.relay import Relay
-from examples.processes import ServerProcess, free_ports
+from examples.ports import free_port
+from examples.processes import ServerProcess
 
 
 class StoreProcess(ServerProcess):
@@ -45,10 +46,7 @@ class Cluster:
 
     def __init__(self, folder: Path, count: int, spare: int = 0) -> None:
         names = [f"n{number + 1}" for number in range(count + spare)]
-        ports = free_ports(len(names))
-        self.servers = {
-            name: StoreProcess(name, port, folder) for name, port in zip(names, ports, strict=True)
-        }
+        self.servers = {name: StoreProcess(name, free_port(), folder) for name in names}
         self.founders = names[:count]
         self._relays: dict[tuple[str, str], Relay] = {}
         self._isolated: frozenset[str] = frozenset()

@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from examples.processes import ServerProcess, free_ports
+from examples.ports import free_port, free_url
+from examples.processes import ServerProcess
 from examples.transactions.contract import Coordinator
 from examples.transactions.database import Database, database_at
 from examples.transactions.demo.recorder import Kind, ProcessRecorder, RecordedEvent
@@ -54,12 +55,11 @@ class ShopProcesses:
     ) -> None:
         several = [f"coordinator-{number}" for number in range(1, coordinators + 1)]
         names = [*(several if coordinators > 1 else ["coordinator"]), *PARTICIPANTS]
-        ports = free_ports(2 * len(names))
-        urls = {name: f"tcp://127.0.0.1:{port}" for name, port in zip(names, ports, strict=False)}
+        urls = {name: free_url() for name in names}
         self.urls = {name: urls[name] for name in PARTICIPANTS}
         self.urls["coordinator"] = ",".join(url for name, url in urls.items() if name not in PARTICIPANTS)
         self.told = Told()
-        self._control_ports = dict(zip(names, ports[len(names) :], strict=True))
+        self._control_ports = {name: free_port() for name in names}
         files = {name: str(folder / f"{name}.db") for name in names}
         self._places = {name: database.replace("{}", name) for name in names} if database else files
         if coordinators > 1:  # a member of an earlier cluster cannot join a new one

@@ -1,15 +1,13 @@
 """Members in processes of their own, on real disks, one of them killed."""
 
 import rpcfw
+from examples.ports import free_url
 from tests.examples.consensus.members import WordService
 from tests.faults.processes import Server, running
-from tests.registry.servers import free_port
 
 
 async def test_what_was_answered_survives_sigkill_of_a_leader(tmp_path):
-    voters: list[str] = []
-    while len(voters) < 3:
-        voters = sorted({*voters, f"tcp://127.0.0.1:{free_port()}"})
+    voters = sorted(free_url() for _ in range(3))
     command = "-m", "tests.examples.consensus.word_server"
     servers = {
         voter: Server([*command, str(tmp_path / f"n{number}"), voter, *voters], ready="serving at")

@@ -17,8 +17,8 @@ from examples.consensus.paxos.files import DiskFolder
 from examples.consensus.paxos.journal import Journal, JournalDamaged
 from examples.consensus.paxos.messages import Prepare
 from examples.consensus.paxos.server import main, serving
+from examples.ports import free_url
 from rpcfw.testing import Disk, Host, Simulation, simulate
-from tests.registry.servers import free_port
 
 NAMES = ("n1", "n2", "n3")
 
@@ -208,7 +208,7 @@ def test_a_server_says_what_is_wrong_with_its_arguments(monkeypatch, tmp_path):
 
 @pytest.mark.slow
 async def test_values_survive_the_killing_of_all_processes(tmp_path):
-    endpoints = {name: f"tcp://127.0.0.1:{free_port()}" for name in NAMES}
+    endpoints = {name: free_url() for name in NAMES}
     servers = [f"{name}={endpoint}" for name, endpoint in endpoints.items()]
 
     async def started(name: str) -> asyncio.subprocess.Process:

@@ -16,14 +16,14 @@ from examples.consensus.store import Store
 from examples.consensus.store.__main__ import main, parser, run
 from examples.consensus.store.server import join, parse, serving
 from examples.consensus.store.server import run as serve
+from examples.ports import free_url
 from rpcfw.storage import FileStorage
-from tests.registry.servers import free_port
 
 
 @pytest.fixture
 async def address(tmp_path: Path) -> AsyncIterator[str]:
     """A store of one server."""
-    address = f"tcp://127.0.0.1:{free_port()}"
+    address = free_url()
     async with serving(address, [address], FileStorage(tmp_path / "log")):
         yield address
 
@@ -95,7 +95,7 @@ def test_a_server_says_in_a_line_what_is_wrong_with_its_arguments(words, message
 
 
 async def test_servers_with_a_secret_let_in_each_other_and_those_who_have_it(tmp_path):
-    addresses = [f"tcp://127.0.0.1:{free_port()}" for _ in range(2)]
+    addresses = [free_url() for _ in range(2)]
     async with contextlib.AsyncExitStack() as stack:
         for number, address in enumerate(addresses):
             storage = FileStorage(tmp_path / str(number))
@@ -109,7 +109,7 @@ async def test_servers_with_a_secret_let_in_each_other_and_those_who_have_it(tmp
 
 
 async def test_a_server_joins_a_running_store_and_another_one_leaves(address, tmp_path, capsys):
-    other = f"tcp://127.0.0.1:{free_port()}"
+    other = free_url()
     servers = parse([other, str(tmp_path / "n2"), "--join", address, other])[1]
     async with serving(other, [], FileStorage(tmp_path / "n2")):
         async with Store.connect(address) as store:
@@ -126,7 +126,7 @@ async def test_a_server_joins_a_running_store_and_another_one_leaves(address, tm
 
 async def test_a_server_that_finds_no_store_to_join_says_so(tmp_path, monkeypatch):
     monkeypatch.setattr("examples.consensus.store.server.ASK_S", 0.1)
-    own, other = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
+    own, other = (free_url() for _ in range(2))
     with pytest.raises(ConnectionError, match="none of the other servers answers"):
         await serve(own, [own, other], tmp_path / "log", "", joins=True)
 
@@ -134,7 +134,7 @@ async def test_a_server_that_finds_no_store_to_join_says_so(tmp_path, monkeypatc
 @pytest.mark.slow
 async def test_what_was_written_is_there_after_all_processes_were_killed(tmp_path):
     names = ("n1", "n2", "n3")
-    addresses = {name: f"tcp://127.0.0.1:{free_port()}" for name in names}
+    addresses = {name: free_url() for name in names}
     servers = [f"{name}={address}" for name, address in addresses.items()]
     processes: dict[str, asyncio.subprocess.Process] = {}
 

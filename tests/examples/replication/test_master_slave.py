@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 
 import rpcfw
+from examples.ports import free_url
 from examples.replication.master_slave.client import connect
 from examples.replication.master_slave.contract import NotCommitted, StoreService
 from examples.replication.master_slave.failover import Decision, Failover
@@ -18,7 +19,6 @@ from examples.replication.master_slave.messages import Heartbeat, Position
 from examples.replication.master_slave.options import Options
 from examples.replication.master_slave.simulated import ARBITER, SimulatedServers
 from rpcfw.testing import Simulation, simulate
-from tests.registry.servers import free_port
 from tests.sim.replication.master_slave import play
 from tests.sim.replication.mutants import MUTANTS, found_by
 
@@ -186,7 +186,7 @@ def test_seeds_notice_a_broken_rule(mutant):
 @pytest.mark.slow
 @pytest.mark.time_limit(180)  # it starts nine processes
 async def test_writes_survive_the_killing_of_all_processes(tmp_path):
-    failover, *servers = (f"tcp://127.0.0.1:{free_port()}" for _ in range(4))
+    failover, *servers = (free_url() for _ in range(4))
     processes = {}
 
     async def start(address: str) -> None:

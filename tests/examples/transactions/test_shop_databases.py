@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 import rpcfw
+from examples.ports import free_url
 from examples.transactions.contract import Coordinator
 from examples.transactions.database import Database
 from examples.transactions.shop.audit import audit
@@ -54,11 +54,7 @@ class RealShop:
 @contextlib.asynccontextmanager
 async def shop_on(server: DatabaseServer) -> AsyncIterator[RealShop]:
     """The shop with its databases on a server."""
-    with contextlib.ExitStack() as sockets:
-        ports = {name: sockets.enter_context(socket.socket()) for name in TABLES}
-        for one in ports.values():
-            one.bind(("127.0.0.1", 0))
-        urls = {name: f"tcp://127.0.0.1:{one.getsockname()[1]}" for name, one in ports.items()}
+    urls = {name: free_url() for name in TABLES}
     async with contextlib.AsyncExitStack() as stack:
         databases = {}
         for name in TABLES:
