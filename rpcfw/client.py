@@ -38,7 +38,7 @@ from rpcfw.interface import spec_of
 from rpcfw.middleware.retry import Retry, retries_in_stack
 from rpcfw.observation import attached, check_observers
 from rpcfw.observer import Observer
-from rpcfw.quick_looks import ClientObservers
+from rpcfw.observer_fast_path.client import ClientObservers
 from rpcfw.registry import Registry, is_registry_url, open_registry
 from rpcfw.registry.opening import near_scheme, registry_schemes
 from rpcfw.rng import new_rng

@@ -1,6 +1,7 @@
 """The older path of `rpcfw.service_registration`, for programs that import from it."""
 
-from rpcfw.service_registration import ListeningServer as Served
-from rpcfw.service_registration import Membership, register
+from rpcfw.service_registration import ListeningServer, Membership, register
 
-__all__ = ["Membership", "Served", "register"]
+Served = ListeningServer  # the older name
+
+__all__ = ["ListeningServer", "Membership", "Served", "register"]

@@ -35,8 +35,8 @@ from rpcfw.lifespan import PATIENCE_S, Lifespan, LifespanSource
 from rpcfw.limiter.lag import LagMeter
 from rpcfw.observation import Observers, attached, check_observers
 from rpcfw.observer import Observer, Side
+from rpcfw.observer_fast_path.server import ServerObservers
 from rpcfw.offload import Executors
-from rpcfw.quick_looks import ServerObservers
 from rpcfw.reflection import Reflection
 from rpcfw.rng import new_rng
 from rpcfw.served_methods import serve_methods, services_of

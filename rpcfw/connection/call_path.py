@@ -16,7 +16,7 @@ from rpcfw.errors import Code, Origin, RpcError
 
 if TYPE_CHECKING:
     from rpcfw.connection.client_requests import ClientRequests
-    from rpcfw.quick_looks import CountedCalls
+    from rpcfw.observer_fast_path.client import CountedCalls
 
 
 class Repeater(Protocol):

@@ -14,7 +14,7 @@ from rpcfw.dispatcher import ServedMethod
 from rpcfw.dispatcher.tasks import may_nest
 from rpcfw.observation import Observation, exact_clock
 from rpcfw.observer import CallCounter, Side
-from rpcfw.quick_looks import ServerObservers
+from rpcfw.observer_fast_path.server import ServerObservers
 from rpcfw.wire.frames import TICKS_PER_S
 
 if TYPE_CHECKING:

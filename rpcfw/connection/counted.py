@@ -12,7 +12,7 @@ from rpcfw.dispatcher import ServedMethod
 from rpcfw.dispatcher.result_error import result_error
 from rpcfw.observation import Observation
 from rpcfw.observer import Side
-from rpcfw.quick_looks import ServerObservers
+from rpcfw.observer_fast_path.server import ServerObservers
 from rpcfw.wire.frames import METADATA_HEAD_BYTES, REQUEST
 
 

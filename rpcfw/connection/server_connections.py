@@ -15,7 +15,7 @@ from rpcfw.connection.server_limits import Limits
 from rpcfw.dispatcher import Dispatcher
 from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code
-from rpcfw.quick_looks import ServerObservers
+from rpcfw.observer_fast_path.server import ServerObservers
 from rpcfw.transport import Listener, Transport, descriptor_limit, is_among_last
 
 logger = logging.getLogger("rpcfw")
@@ -119,7 +119,7 @@ class ServerConnections:
         """The receiver of a new link."""
         limits = self._limits
         connect: type[ServerConnection] = ServerConnection
-        if self.observers.is_quick:
+        if self.observers.has_fast_path:
             connect = CountedConnection
         elif self.observers.all:
             connect = ObservedConnection

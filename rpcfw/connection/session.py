@@ -252,7 +252,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     def _look_after_read(self) -> None:
         reader = self._reader
-        if reader.is_amid_large:
+        if reader.is_in_large_message:
             self._poller.large()
         if reader.error is not None:
             problem = str(reader.error)  # whose traceback has this session, which a log may keep

@@ -169,7 +169,7 @@ class FrameReader(Splitter):
         return len(self._assemblies) + self._messages.filled
 
     @property
-    def is_amid_large(self) -> bool:
+    def is_in_large_message(self) -> bool:
         """Whether a large frame, or a message in chunks, is on its way."""
         return bool(self._assemblies) or (self._body is not None and len(self._body) >= LARGE_BYTES)
 

@@ -1,6 +1,6 @@
-"""Fast paths for observers that need not be told of every call: some only count calls, some skip most of them.
+"""A client's observers as handlers in its stack: one at the top for calls, one below the middleware for attempts.
 
-Telling an observer of a call costs as much as the call itself. Counting or skipping it costs a tenth of that.
+Which handlers these are depends on whether the observers count, skip, or want to see every call.
 """
 
 from __future__ import annotations
@@ -8,164 +8,21 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 import msgspec
 
 from rpcfw.call import Call, Handler, Recover, RetryableHandler, retryable
 from rpcfw.core.choice import calls
-from rpcfw.errors import Code, RpcError
+from rpcfw.errors import RpcError
 from rpcfw.interface import CallKind, MethodSpec
 from rpcfw.observation import MadeCall, Observers, code_of, exact_clock, observed_attempts, observed_calls
-from rpcfw.observer import CallCounter, ObservedCall, Observer, RefusedRequest, Side
+from rpcfw.observer import CallCounter, Observer, Side
+from rpcfw.observer_fast_path.abilities import counter_of, counts, shortcut_of, skips, with_skipping
 
 _MAX_COUNTERS = 10_000
 """A client calls declared methods, so this is a bound for the unforeseen only."""
-_PASSED_OVER = object()
-
-
-def skips(observer: Observer) -> bool:
-    """Whether an observer may skip calls."""
-    return type(observer).skip is not Observer.skip
-
-
-def counts(observer: Observer) -> bool:
-    """Whether an observer counts calls, at least of some methods."""
-    return type(observer).counter is not Observer.counter
-
-
-def quicker(observer: Observer, name: str, *methods: str) -> Any:
-    """What says the same as an observer's `skip` in less time, as `Tracing` has it: `skips_served`, `skipped_calls`.
-
-    None where there is none, and for a subclass with a `skip` or one of `methods` of its own, which may do something
-    else.
-    """
-    owners = {
-        next(each for each in type(observer).__mro__ if method in vars(each)) for method in ("skip", *methods)
-    }
-    is_own = len(owners) == 1 and "skips_served" in vars(owners.pop())
-    return getattr(observer, name, None) if is_own else None
-
-
-class Asking(Observer):
-    """Asks an observer that may skip calls, before it is told of them."""
-
-    def __init__(self, observer: Observer) -> None:
-        self.sides = observer.sides
-        self._observer = observer
-
-    def begin(self, seen: ObservedCall) -> Any:
-        """A call begins."""
-        given = self._observer.skip(seen.call)
-        if given is None:
-            return self._observer.begin(seen)
-        seen.call = given
-        return _PASSED_OVER
-
-    def end(self, seen: ObservedCall, token: Any) -> None:
-        """It has ended."""
-        if token is not _PASSED_OVER:
-            self._observer.end(seen, token)
-
-    def refuse(self, refused: RefusedRequest) -> None:
-        """A server refused a request."""
-        self._observer.refuse(refused)
-
-
-def asking(observers: Sequence[Observer]) -> list[Observer]:
-    """The observers, with those that may skip calls wrapped in `Asking`."""
-    return [Asking(observer) if skips(observer) else observer for observer in observers]
-
-
-class ServerObservers:
-    """The observers of a server, and the fast way to tell them of plain calls.
-
-    Attributes:
-        all: all observers, for calls that have no fast way.
-        is_quick: plain calls have one: one observer counts, and all others may skip a call.
-        skip: returns the call if all those others skip it, else None. None where there are no others. It runs in the
-            context of the call's handler.
-        skips_served: the same by a call's metadata alone, where there is one other observer that can do that.
-        told: the others, to tell of a call that they have not skipped.
-        tells_failures: they are also told of those that they have skipped and that fail.
-        counts: whether one observer counts.
-        times: whether somebody needs to know when calls began.
-        counters: its counters by method, as far as they were asked for; None for a method that it wants to be told of.
-        clock: the loop's time, to the microsecond.
-    """
-
-    def __init__(self, observers: Sequence[Observer]) -> None:
-        wanting = [observer for observer in observers if Side.SERVER in observer.sides]
-        self._counting = next(filter(counts, wanting), None)
-        self._skipping = [observer for observer in wanting if observer is not self._counting]
-        self.all = asking(wanting)
-        sampled = getattr(self._skipping[0], "sampled", None) if len(self._skipping) == 1 else None
-        self.tells_failures = isinstance(sampled, Observer)
-        if isinstance(sampled, Observer):
-            self._skipping = [sampled]
-        self.is_quick = bool(wanting) and all(map(skips, self._skipping))
-        self.skip: Callable[[Call], Call | None] | None = None
-        if self._skipping:
-            self.skip = self._skipping[0].skip if len(self._skipping) == 1 else self._skip
-        self.skips_served: Callable[[bytes], bool] | None = None
-        if len(self._skipping) == 1:
-            self.skips_served = quicker(self._skipping[0], "skips_served")
-        self.told = Observers(self._skipping, Side.SERVER)
-        self.counts = self._counting is not None
-        self.times = self.counts or self.tells_failures
-        self.counters: dict[Hashable, CallCounter | None] = {}
-        self.clock: Callable[[], float] = self._find_clock
-
-    def counter(self, served: Served) -> CallCounter | None:
-        """The counter for a method's plain calls; None if the observer wants to be told of each."""
-        if served not in self.counters:
-            self.counters[served] = _counter_of(self._counting, served.spec, self.told)
-        return self.counters[served]
-
-    def replied(self, counter: CallCounter, size: int, began: float) -> None:
-        """Count a call that began at this time, with a result of this size."""
-        took_s = self.clock() - began
-        if not counter.replied(took_s, size):
-            self.succeeded(counter, took_s)
-
-    def succeeded(self, counter: CallCounter, took_s: float) -> None:
-        """Tell a counter of a call that took long."""
-        try:
-            counter.succeeded(took_s)
-        except Exception as problem:
-            self.told.log(self._counting, problem)
-
-    def failed(
-        self, counter: CallCounter, took_s: float, code: Code, error: BaseException, *, refused: bool
-    ) -> None:
-        """Tell a counter of a call that has failed."""
-        try:
-            counter.failed(took_s, code, error, refused=refused)
-        except Exception as problem:
-            self.told.log(self._counting, problem)
-
-    def _find_clock(self) -> float:
-        self.clock = exact_clock(asyncio.get_running_loop())
-        return self.clock()
-
-    def _skip(self, call: Call) -> Call | None:
-        skipped = [observer.skip(call) for observer in self._skipping]
-        return call if None not in skipped else None
-
-
-class Served(Hashable, Protocol):
-    """A method as a server has it."""
-
-    spec: MethodSpec
-
-
-def _counter_of(observer: Observer | None, method: MethodSpec, observers: Observers) -> CallCounter | None:
-    try:
-        return observer.counter(method) if observer is not None else None
-    except Exception as problem:
-        observers.log(observer, problem)
-        return None
 
 
 class ClientObservers:
@@ -193,7 +50,7 @@ class ClientObservers:
         """
         self._peer = peer
         if not self._all_skip:
-            return observed_attempts(handler, asking(self._told), peer)
+            return observed_attempts(handler, with_skipping(self._told), peer)
         told = observed_attempts(handler, self._told, peer)
         return handler if told is handler else _Attempts(handler, told)
 
@@ -201,20 +58,22 @@ class ClientObservers:
         """The top of the stack, with what sees the calls."""
         told, skipped = handler, None
         if self._all_skip:
-            look = self._told[0].skip if len(self._told) == 1 else self._skip
+            skip = self._told[0].skip if len(self._told) == 1 else self._skip
             told = observed_calls(handler, self._told)
             if len(self._told) == 1:
-                skipped = quicker(self._told[0], "skipped_calls")
-                is_told_once = quicker(self._told[0], "is_told_once", "begin", "end")
+                skipped = shortcut_of(self._told[0], "skipped_calls")
+                is_told_once = shortcut_of(self._told[0], "is_told_once", "begin", "end")
                 if is_told_once and self._peer and calls is not None and type(handler) is calls.Retrying:
                     told = _told_once(handler, told, self._told[0], self._peer)
-            told = _chosen(handler, told, look)
+            told = _unless_skipped(handler, told, skip)
         elif self._told:
-            told = observed_calls(handler, asking(self._told))
+            told = observed_calls(handler, with_skipping(self._told))
         choice: Any = None if calls is None else calls.Choice
         if self._counting is None:
             return told if choice is None or skipped is None else choice(skipped, handler, told)
-        counting = _Counting(self._counting, observed_calls(handler, asking([self._counting, *self._told])))
+        counting = _Counting(
+            self._counting, observed_calls(handler, with_skipping([self._counting, *self._told]))
+        )
         otherwise = counting.around(told)
         if calls is None or type(handler) is not calls.Retrying or (skipped is None and told is not handler):
             return otherwise
@@ -233,12 +92,12 @@ class ClientObservers:
         return call
 
 
-def _chosen(passing: Handler, told: Handler, look: Callable[[Call], Call | None]) -> Handler:
+def _unless_skipped(passing: Handler, told: Handler, skip: Callable[[Call], Call | None]) -> Handler:
     """A handler that makes a call by one of two others, without a coroutine of its own."""
 
     def choose(call: Call) -> Awaitable[Any]:
         try:
-            given = look(call)
+            given = skip(call)
         except Exception:  # it is logged when the observer is told of the call, and fails again
             given = None
         return told(call) if given is None else passing(given)
@@ -385,7 +244,7 @@ class _Counting:
         if method.path not in self._known:
             if len(self._known) >= _MAX_COUNTERS:
                 self._known.clear()
-            counter = _counter_of(self._observer, method, self._observers)
+            counter = counter_of(self._observer, method, self._observers)
             self._known[method.path] = (
                 None if counter is None else CountedCalls(counter, self._observer, self._observers)
             )
