@@ -20,6 +20,8 @@ import pytest
 import pytest_asyncio
 import uvloop
 
+from tests.seed import SEED
+
 TESTS = Path(__file__).parent
 BOTH_LOOPS = frozenset({"calls"})
 """Folders of tests/ whose async tests run on asyncio and on uvloop without being marked."""
@@ -31,7 +33,7 @@ TURNS_TO_SETTLE = 10
 """Turns of the loop that cancelled tasks and collected generators get to finish in."""
 
 # The time of a property test depends on the machine: no deadline. A failure prints how to replay it.
-hypothesis.settings.register_profile("rpcfw", deadline=None, print_blob=True)
+hypothesis.settings.register_profile("rpcfw", deadline=None, print_blob=True, derandomize=not SEED)
 hypothesis.settings.load_profile("rpcfw")
 
 real_stderr = pytest.StashKey[int]()
@@ -57,11 +59,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Of a test that runs with several seeds, all but the first are slow. Names must be the same in every process."""
+    """Mark further seeds and `slow_cases` as slow. Names must be the same in every process."""
     if " at 0x" in item.nodeid:
         raise pytest.UsageError(f"{item.nodeid} is named after an address in memory; give it ids=[...]")
     callspec = getattr(item, "callspec", None)
-    if callspec is not None and callspec.indices.get("seed", 0) > 0:
+    if callspec is None:
+        return
+    is_slow = callspec.indices.get("seed", 0) > 0
+    if marker := item.get_closest_marker("slow_cases"):
+        kept = marker.kwargs.get("but")
+        is_slow |= kept not in callspec.id if kept else any(callspec.indices.values())
+    if is_slow:
         item.add_marker("slow")
 
 

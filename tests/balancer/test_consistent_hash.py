@@ -26,6 +26,7 @@ def places(nodes: list[FakeNode]) -> list[Node]:
     return [balancer.pick(nodes, call) for call in KEYS]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("count", [1, 2, 5, 20, 99])
 def test_a_node_that_joins_takes_its_share_of_keys_and_no_other_moves(count: int) -> None:
     nodes = many(count)

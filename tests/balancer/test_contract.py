@@ -61,6 +61,7 @@ def test_a_single_node_gets_all_calls(make: Make) -> None:
     assert all(balancer.pick([node], keyed(str(number))) is node for number in range(20))
 
 
+@pytest.mark.slow_cases
 def test_one_of_the_nodes_is_picked_while_they_come_and_go(make: Make) -> None:
     print(f"seed {SEED}")
     rng, clock = random.Random(SEED), Clock()
@@ -138,6 +139,7 @@ def test_nodes_that_are_gone_are_let_go(make: Make) -> None:
     assert gone() is None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("small_heap")
 def test_what_is_remembered_is_bounded_while_nodes_change_at_each_call(make: Make) -> None:
     clock = Clock()

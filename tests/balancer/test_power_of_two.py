@@ -185,6 +185,7 @@ def test_services_called_in_turn_and_changing_nodes_do_not_mix() -> None:
         assert number % 7 or balancer.pick(left, calls[which]) in left
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("rhythm", [5, 10, 52])
 def test_calls_with_a_rhythm_meet_all_nodes_alike(rhythm: int) -> None:
     """Every so many calls a heavy one: an order of picks that came again would give it to the same nodes for ever."""

@@ -335,6 +335,7 @@ if child:
 """
 
 
+@pytest.mark.slow
 def test_a_client_that_was_not_used_before_a_fork_works_on_both_sides(endpoint: str) -> None:
     subprocess.run([sys.executable, "-c", FORKING, endpoint], check=True, timeout=50, cwd=ROOT)
 

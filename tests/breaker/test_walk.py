@@ -122,6 +122,7 @@ TestWalk: Any = Walk.TestCase
 TestWalk.settings = settings(max_examples=150, stateful_step_count=40)
 
 
+@pytest.mark.slow
 def test_a_long_walk_of_the_adaptive_breaker_does_what_the_formula_says() -> None:
     seed = 20_005
     print(f"seed {seed}")

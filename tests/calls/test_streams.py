@@ -47,6 +47,7 @@ async def test_a_slow_consumer_stops_the_producer_and_no_other_call(served: Serv
     await served.service.diary.until("closed")
 
 
+@pytest.mark.slow_cases(but="uvloop-tcp")
 async def test_many_tiny_items_stop_as_well(served: Served) -> None:
     stream = served.stub.flood(0)
     async for _ in stream:
@@ -287,6 +288,7 @@ async def test_a_call_cancelled_at_any_turn_leaves_nothing_and_keeps_the_connect
     assert connection_of(served.client) is connection
 
 
+@pytest.mark.slow_cases(but="uvloop-tcp")
 @pytest.mark.parametrize("way", ["up", "down", "items_up", "items_down"])
 async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served: Served, way: str) -> None:
     size = 3_000_000
@@ -313,6 +315,7 @@ async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served
     assert connection_of(served.client) is connection
 
 
+@pytest.mark.slow_cases(but="uvloop-tcp")
 @pytest.mark.parametrize("side", ["client", "server"])
 async def test_links_closed_amid_much_traffic_make_no_complaint(served: Served, side: str) -> None:
     complaints: list[Any] = []

@@ -160,6 +160,7 @@ def bench(rpcfw: Rpcfw, counter: tuple[str, Path], monkeypatch: pytest.MonkeyPat
     return Bench(rpcfw, counter[0])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "options",
     [
@@ -186,6 +187,7 @@ def test_it_makes_exactly_the_calls_that_it_reports(bench: Bench, options: list[
     assert told["calls_per_s"] == pytest.approx(333 / told["duration_s"], rel=0.01)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("options", [[], ["--processes", "2"]])
 def test_the_warm_up_is_not_counted(bench: Bench, options: list[str]) -> None:
     before = bench.made()
@@ -252,6 +254,7 @@ def test_nothing_is_tried_again(bench: Bench) -> None:
     assert bench.made() - before == 20
 
 
+@pytest.mark.slow
 def test_what_an_open_loop_could_not_start_is_told(bench: Bench) -> None:
     options = ("--rate", "1000", "--calls", "20", "--in-flight", "4", "--timeout", "0.5")
     told = bench.told("shop.Counter.wait", *options, code=1)
@@ -370,6 +373,7 @@ def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_p
     assert json.loads(done.err)["error"] == "UNAVAILABLE"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_ctrl_c_reports_what_was_measured_so_far(start: Start, folder: Path, processes: str) -> None:
     (folder / "counter.py").write_text(COUNTER)
@@ -383,6 +387,7 @@ def test_ctrl_c_reports_what_was_measured_so_far(start: Start, folder: Path, pro
     assert (told["interrupted"], told["calls"], told["unfinished"]) == (True, 0, 6)
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_the_warm_up_measures_nothing(start: Start, folder: Path) -> None:
     (folder / "counter.py").write_text(COUNTER)
     server = start("run", "counter.py:Counter", "--listen", "tcp://127.0.0.1:0")
@@ -393,6 +398,7 @@ def test_ctrl_c_in_the_warm_up_measures_nothing(start: Start, folder: Path) -> N
     assert re.search(r"^calls +0  interrupted by Ctrl-C$", running.text, re.MULTILINE)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_a_server_that_goes_away_meanwhile_is_an_error_of_the_calls(
     start: Start, folder: Path, processes: str

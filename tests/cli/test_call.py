@@ -101,6 +101,7 @@ def test_stdin_is_decoded_by_its_mark_and_never_by_the_locale(shop: str, encodin
     assert call("shop.Orders.upload", "note= ok", "--json", stdin=items) == "4 in 2 ok"
 
 
+@pytest.mark.slow
 def test_stdin_in_a_legacy_code_page_is_refused_with_its_line(shop: str) -> None:
     for arguments, stdin in (
         (["shop.Orders.place", "--stdin"], '{"item":\n{"sku": "Bücher"}}'),
@@ -301,6 +302,7 @@ def test_no_server_and_no_reply_in_time_exit_with_3(at_shop: Rpcfw, rpcfw: Rpcfw
     assert "DEADLINE_EXCEEDED" in late.err
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_enough_ends_the_call_without_a_complaint(shop: str) -> None:
     caller = subprocess.Popen(
         [*RPCFW, "call", "shop.Orders.watch", "count=1000000", "-e", shop],
@@ -317,6 +319,7 @@ def test_a_reader_that_has_enough_ends_the_call_without_a_complaint(shop: str) -
         assert err.read() == b""
 
 
+@pytest.mark.slow
 def test_a_call_that_ends_does_not_wait_for_a_silent_stdin(shop: str) -> None:
     command = [*RPCFW, "call", "shop.Orders.double", "-e", shop, "--timeout", "0.1"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as caller:

@@ -32,6 +32,7 @@ class Greeter:
     async def hello(self) -> str: ...
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("loop", ["--uvloop", "--no-uvloop"])
 def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others_have_gone(
     folder: Path, start: Start, loop: str

@@ -60,6 +60,7 @@ def test_a_target_that_cannot_be_read_is_an_error_in_words(rpcfw: Rpcfw) -> None
     assert rpcfw("gen", "stock.py").code == 2
 
 
+@pytest.mark.slow
 def test_breaking_changes_exit_with_5_and_safe_ones_with_0(rpcfw: Rpcfw, folder: Path) -> None:
     (folder / "released.json").write_text(rpcfw("gen", "stock.py", "--schema").out)
     assert rpcfw("check", "released.json", "stock.py").code == 0

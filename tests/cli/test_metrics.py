@@ -65,6 +65,7 @@ async def create():
 """
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 async def test_the_page_has_right_totals(start: Start, workers: tuple[str, ...]) -> None:
     running = await asyncio.to_thread(
@@ -89,6 +90,7 @@ async def test_the_page_has_right_totals(start: Start, workers: tuple[str, ...])
     assert await asyncio.to_thread(running.code) == 0
 
 
+@pytest.mark.slow
 async def test_the_page_includes_calls_that_the_program_makes(start: Start, folder: Path) -> None:
     (folder / "front.py").write_text(CALLING)
     running = await asyncio.to_thread(
@@ -106,6 +108,7 @@ async def test_the_page_includes_calls_that_the_program_makes(start: Start, fold
     assert float(made) == 1
 
 
+@pytest.mark.slow
 def test_a_wrong_address_is_told(start: Start) -> None:
     running = start("run", "shop.py", "--metrics", "here")
     running.wait_for("--metrics 'here' is not a host and a port")

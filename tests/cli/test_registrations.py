@@ -41,6 +41,7 @@ def status_of(url: str) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_server_is_listed_when_it_serves_and_no_longer_when_it_begins_to_drain(
     folder: Path, listed: Path, start: Start, workers: tuple[str, ...]
@@ -64,6 +65,7 @@ def test_a_server_is_listed_when_it_serves_and_no_longer_when_it_begins_to_drain
     assert caller.code() == 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_signal_ends_it_while_a_registry_does_not_answer(
     listed: Path, start: Start, workers: tuple[str, ...]
@@ -77,6 +79,7 @@ def test_a_signal_ends_it_while_a_registry_does_not_answer(
     assert "Traceback" not in running.text
 
 
+@pytest.mark.slow
 def test_workers_are_listed_once_for_all_as_long_as_they_serve(
     listed: Path, start: Start, rpcfw: Rpcfw
 ) -> None:
@@ -96,6 +99,7 @@ def test_workers_are_listed_once_for_all_as_long_as_they_serve(
     assert entries(listed) == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_what_waits_for_a_registry_ends_at_the_first_signal(
     listed: Path, start: Start, workers: tuple[str, ...]
@@ -108,6 +112,7 @@ def test_what_waits_for_a_registry_ends_at_the_first_signal(
     assert "Traceback" not in running.text
 
 
+@pytest.mark.slow
 def test_a_registry_that_comes_later_gets_the_registration_then(listed: Path, start: Start) -> None:
     listed.rmdir()
     running = start("run", "shop.py", *FREE_PORT, "--register", f"folder://{listed}")
@@ -117,6 +122,7 @@ def test_a_registry_that_comes_later_gets_the_registration_then(listed: Path, st
     assert len(entries(listed)) == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_wildcard_address_is_not_listed_but_what_is_advertised_is(
     listed: Path, start: Start, workers: tuple[str, ...]
@@ -187,6 +193,7 @@ def test_a_password_in_the_url_of_a_registry_is_not_printed() -> None:
     assert without_password("zeroconf://") == "zeroconf://"
 
 
+@pytest.mark.slow
 def test_probes_tell_of_a_server_that_serves(listed: Path, start: Start) -> None:
     running = start(
         "run", "shop.py", *FREE_PORT, "--probes", "127.0.0.1:0", "--register", f"folder://{listed}"
@@ -201,6 +208,7 @@ def test_probes_tell_of_a_server_that_serves(listed: Path, start: Start) -> None
     assert running.code() == 0
 
 
+@pytest.mark.slow
 def test_a_taken_port_of_probes_is_told(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

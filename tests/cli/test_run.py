@@ -112,6 +112,7 @@ async def test_a_signal_lets_calls_in_progress_end_and_the_exit_code_is_0(folder
     assert await asyncio.to_thread(running.code) == 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 async def test_a_second_signal_ends_at_once(start: Start, number: signal.Signals, code: int) -> None:
     running = start("run", "shop.py", *FREE_PORT)

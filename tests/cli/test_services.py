@@ -119,6 +119,7 @@ def served(server: package.Server) -> str:
     return ", ".join(sorted([*(spec.name for spec in server.specs), "rpcfw.Health", "rpcfw.Reflection"]))
 
 
+@pytest.mark.slow
 async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry: MemoryRegistry) -> None:
     def states(entries: list[Entry]) -> list[str]:
         return [entry.health for entry in entries]
@@ -195,6 +196,7 @@ def test_a_narrow_terminal_gets_fewer_columns(monkeypatch: pytest.MonkeyPatch) -
     assert len(_table([entry])[0]) == 11
 
 
+@pytest.mark.slow
 def test_the_table_is_aligned_and_readable_without_colours(rpcfw: Rpcfw, shop: str, listed: Path) -> None:
     enlist(listed, shop)
     enlist(listed, NOBODY)

@@ -84,6 +84,7 @@ def signal_all(running: Running, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("method", "workers", "times"),
     [("wait", (), 2), ("wait", WORKERS, 1), ("wait", WORKERS, 2), ("compute", WORKERS, 2)],
@@ -102,6 +103,7 @@ async def test_a_stop_that_signals_every_process_lets_calls_end(
     assert "ended" not in running.text
 
 
+@pytest.mark.slow
 async def test_ctrl_c_reaches_the_processes_of_handlers_and_lets_their_calls_end(
     start: Start, fifo: Path
 ) -> None:
@@ -114,6 +116,7 @@ async def test_ctrl_c_reaches_the_processes_of_handlers_and_lets_their_calls_end
     assert await asyncio.to_thread(running.code) == 0
 
 
+@pytest.mark.slow
 async def test_processes_of_handlers_end_with_their_server(start: Start, fifo: Path) -> None:
     running = start("run", "jobs.py", *FREE_PORT)
     call = await call_begun(running, "compute", fifo)
@@ -136,6 +139,7 @@ async def test_a_worker_that_is_told_to_stop_by_itself_is_replaced(start: Start,
     await asyncio.to_thread(running.serving)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("workers", [(), WORKERS])
 def test_a_signal_during_the_import_ends_the_process(
@@ -183,6 +187,7 @@ async def test_no_handler_keeps_the_process_beyond_the_grace(start: Start, fifo:
         await call
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("method", "workers"), [("wait", ()), ("compute", WORKERS)])
 async def test_what_a_handler_prints_appears_at_once_where_the_output_is_a_pipe(
     start: Start, fifo: Path, method: str, workers: tuple[str, ...]

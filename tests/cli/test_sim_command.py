@@ -66,6 +66,7 @@ def test_a_scenario_that_simulates_nothing_is_not_said_to_have_lasted(rpcfw: Rpc
     assert rpcfw("sim", "run", "cluster.py:calculates", "--seed", "1").out == "seed 1: passed\n"
 
 
+@pytest.mark.slow
 def test_seeds_that_fail_are_listed_with_the_command_that_replays_them(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster:fails", "--first", "1", "--seeds", "6", "--jobs", "2")
     assert done.code == 1
@@ -161,6 +162,7 @@ def test_wrong_usage_is_told_in_words_and_exits_with_2(
     assert problem in done.err
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_scenario_that_hangs_and_tells_its_seed(start: Start, folder: Path) -> None:
     os.mkfifo(folder / "fifo")
     running = start("sim", "run", "cluster.py:hangs", "--first", "3", "--seeds", "1")
@@ -170,6 +172,7 @@ def test_ctrl_c_ends_a_scenario_that_hangs_and_tells_its_seed(start: Start, fold
     assert running.text == "interrupted after 0 seeds and 0 violations, in seeds 3"
 
 
+@pytest.mark.slow
 def test_ctrl_c_of_the_terminal_is_left_to_the_command(start: Start, folder: Path) -> None:
     for name in ("fifo", "pid"):
         os.mkfifo(folder / name)

@@ -59,6 +59,7 @@ def test_workers_share_a_port_and_a_crashed_one_is_replaced_after_a_growing_dela
     assert max(crashed.count(1), crashed.count(2)) > 1  # so that a delay has grown
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_workers_serve_the_server_of_a_module_and_a_signal_drains_them_all(
     folder: Path, start: Start, rpcfw: Rpcfw, number: signal.Signals
@@ -128,6 +129,7 @@ async def test_a_supervisor_gives_up_when_no_worker_can_start_any_more(
     assert "ended with exit code 1 before it served; stopping" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_workers_end_when_their_supervisor_is_killed(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--workers", "2")
     _, pids = serving(running, 2)
@@ -156,6 +158,7 @@ def test_a_worker_ends_even_if_its_supervisor_died_before_it_had_listened(folder
         worker.communicate()
 
 
+@pytest.mark.slow
 def test_a_target_that_cannot_be_served_ends_the_supervisor_with_its_code(folder: Path, start: Start) -> None:
     (folder / "broken.py").write_text("raise RuntimeError('no database')\n")
     running = start("run", "broken.py", *FREE_PORT, "--workers", "2")

@@ -84,6 +84,7 @@ class World:
         ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("timeout_s", [30.0, 1.0])
 def test_a_busy_server_that_was_cut_off_gets_calls_again_within_two_seconds(timeout_s: float) -> None:
     async def scenario(simulation: Simulation) -> None:
@@ -135,6 +136,7 @@ def test_with_several_connections_a_silent_server_is_gone_as_soon_as_with_one() 
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 def test_a_server_that_refuses_connections_is_asked_ever_more_slowly() -> None:
     async def scenario(simulation: Simulation) -> None:
         world = World(simulation, servers=1, max_connections=1)
@@ -180,6 +182,7 @@ def test_the_first_call_to_every_node_waits_until_each_has_been_tried() -> None:
         simulate(scenario, seed)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("limits", [{"max_age_s": 3.0}, {"idle_s": 1.0}])
 @pytest.mark.parametrize("pool_size", [1, 2])

@@ -99,6 +99,7 @@ async def test_p99_is_back_in_ten_seconds_and_the_slow_server_has_its_share_when
     await town.place.close()
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_plain_round_robin_does_not_notice() -> None:
     town = Town(RoundRobin(), 0)

@@ -35,6 +35,7 @@ def versions(project: Project) -> Project:
     return project
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("old", "new"), [("old", "new"), ("old/contract.py", "new/contract.py"), ("old/", "new/")]
 )
@@ -94,6 +95,7 @@ def test_the_document_is_json_with_every_finding(versions: Project) -> None:
     assert document["changes"][0]["breaking"] is True
 
 
+@pytest.mark.slow
 def test_a_schema_file_stands_for_the_code_it_was_made_from(versions: Project) -> None:
     (versions.root / "old.json").write_text(schema_document("old", versions.root))
     assert check("old.json", "old", directory=versions.root).findings == ()
@@ -120,6 +122,7 @@ def test_a_folder_is_read_without_its_tests_and_broken_scripts(versions: Project
     assert [schema["service"] for schema in schemas_of("old", versions.root)] == ["shop.Orders"]
 
 
+@pytest.mark.slow
 def test_a_package_is_compared_with_its_next_version(project: Project) -> None:
     for version, text in (("v1.0", OLD), ("v2.0", NEW)):
         project.package(f"{version}/shop")
@@ -128,6 +131,7 @@ def test_a_package_is_compared_with_its_next_version(project: Project) -> None:
         assert len(check(old, new, directory=project.root).breaking) == 1
 
 
+@pytest.mark.slow
 def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
     versions.package("shop")
     versions.module("shop/contract.py", OLD)

@@ -70,6 +70,7 @@ def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Lay
     return text, lay
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("width", [40, 60, 88, 110])
 def test_signatures_and_calls_break_where_ruff_breaks_them(tmp_path: Path, width: int) -> None:
     rng = seeded_rng()

@@ -51,6 +51,7 @@ def test_before_the_first_heartbeat_nothing_is_suspected(make: Make) -> None:
     assert detector.suspicion(1e9) == 0.0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", ALL)
 @given(intervals=INTERVALS, start=STARTS)
 def test_nothing_is_suspected_right_after_a_heartbeat(
@@ -65,6 +66,7 @@ def test_nothing_is_suspected_right_after_a_heartbeat(
         assert now < detector.deadline() < math.inf
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", ALL)
 @given(intervals=INTERVALS, start=STARTS, data=st.data())
 def test_suspicion_never_falls_between_heartbeats(
@@ -81,6 +83,7 @@ def test_suspicion_never_falls_between_heartbeats(
     assert all(earlier <= later for earlier, later in itertools.pairwise(suspicions)), suspicions
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", ALL)
 @given(intervals=INTERVALS, start=STARTS)
 def test_suspicion_reaches_one_at_the_deadline_and_not_before(
@@ -118,6 +121,7 @@ def test_a_heartbeat_after_an_outage_clears_all(make: Make) -> None:
     assert detector.deadline() > 1e6
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", ALL)
 @given(intervals=INTERVALS, data=st.data())
 def test_a_heartbeat_told_again_or_late_is_no_news(

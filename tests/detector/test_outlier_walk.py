@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -122,6 +123,7 @@ RULES = [
 NODES = [f"tcp://10.0.0.{number}:7000" for number in range(12)]
 
 
+@pytest.mark.slow
 def test_a_long_walk_never_leaves_the_model() -> None:
     seed = 20_006
     print(f"seed {seed}")

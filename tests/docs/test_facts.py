@@ -170,6 +170,7 @@ def test_the_table_of_balancers_is_that_of_the_committed_results() -> None:
     assert table("docs/benchmarks.md", "policy") == expected
 
 
+@pytest.mark.slow
 def test_the_committed_results_are_what_the_benchmark_gives() -> None:
     document = json.loads(plots.RESULTS.read_text(encoding="utf-8"))
     setting = balancers.Setting(**document["setting"])

@@ -16,25 +16,22 @@ _LANGUAGES = {"python", "console", "text", "toml", "json", ""}
 _MOST_NOT_RUN = 10
 """Illustrations are few: a snippet that is not run is one that will be wrong."""
 
-_SLOW = (
-    *(
-        "README.md",
-        "cli.md",
-        "codegen.md",
-        "consistency.md",
-        "observability.md",
-        "overload.md",
-        "registries.md",
-    ),
-    *("replication.md", "servers.md", "store.md", "simulation.md"),
-)
-"""Pages that start many processes, or simulate for long: four seconds and more."""
+_QUICK = {
+    "calls.md",
+    "clusters.md",
+    "interfaces.md",
+    "messages.md",
+    "protocols.md",
+    "retries.md",
+    "testing.md",
+}
+"""The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
 
 
 @pytest.mark.time_limit(180)
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=pytest.mark.slow if page.name in _SLOW else ()) for page in pages()],
+    [pytest.param(page, marks=() if page.name in _QUICK else pytest.mark.slow) for page in pages()],
     ids=lambda page: page.name,
 )
 async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> None:

@@ -48,6 +48,7 @@ async def setting(tmp_path: Path) -> AsyncIterator[SharedOptions]:
         yield SharedOptions(found.url, tmp_path / "index", max_files=1)
 
 
+@pytest.mark.slow
 async def test_no_server_process_is_left_when_the_demo_is_cancelled_even_if_one_is_stopped(
     setting: SharedOptions,
 ) -> None:
@@ -88,6 +89,7 @@ async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting
             await server.check()
 
 
+@pytest.mark.slow
 async def test_a_server_that_is_killed_and_started_again_is_found_through_the_registry(
     setting: SharedOptions,
 ) -> None:

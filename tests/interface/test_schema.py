@@ -499,6 +499,7 @@ print(json.dumps([service_schema(spec), spec.methods["get"].fingerprint]))
 """
 
 
+@pytest.mark.slow
 def test_schema_and_fingerprint_do_not_depend_on_the_hash_seed(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     root = Path(__file__).parents[2]

@@ -30,6 +30,7 @@ def keep_busy(
     return now
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("spread", [False, True], ids=["M/D/c", "M/M/c"])
 @pytest.mark.parametrize(("workers", "service_s"), [(1, 0.002), (1, 0.02), (8, 0.02), (50, 0.05)])
 def test_three_times_the_load_costs_little_goodput_and_latency_stays_in_bounds(

@@ -20,6 +20,7 @@ def test_a_burst_passes_at_once_and_then_the_rate() -> None:
     assert [bucket.take(1000.0) for _ in range(6)] == [True] * 5 + [False]
 
 
+@pytest.mark.slow
 def test_it_does_not_drift_over_a_million_calls() -> None:
     bucket, taken = TokenBucket(997.0, 3), 0
     start, calls = 12_345.678, 1_000_000

@@ -56,6 +56,7 @@ async def with_an_empty_disk(host: Host) -> None:
     await member_of(PEERS, lease_s=LEASE_S)(host)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     ["pause", pytest.param("crash", marks=pytest.mark.slow), pytest.param("disk", marks=pytest.mark.slow)],

@@ -118,6 +118,7 @@ async def test_of_three_times_the_load_what_is_let_in_is_all_that_can_be_done_an
     assert limit.running == 0
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_without_it_the_same_load_waits_for_seconds() -> None:
     async with Run(Engine(workers=10)) as engine:

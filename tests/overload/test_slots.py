@@ -146,6 +146,7 @@ async def test_a_stream_that_is_left_fails_or_was_none_gives_its_slot_back(
 
 @each(COUNT_STREAMS)
 @pytest.mark.usefixtures("small_heap")
+@pytest.mark.usefixtures("small_heap")
 async def test_a_stream_that_nobody_iterates_over_gives_its_slot_back(make: Make) -> None:
     limit, held = make()
 

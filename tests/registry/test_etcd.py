@@ -204,6 +204,7 @@ async def test_a_watch_that_is_silent_is_found_out(
         await watch.close()
 
 
+@pytest.mark.slow
 async def test_an_etcd_that_lost_its_data_costs_nobody_a_server(etcd: Etcd, prefix: str) -> None:
     async with (
         place_of(etcd, prefix, forgets=True) as place,

@@ -115,6 +115,7 @@ async def take_tokens(etcd: Etcd) -> None:
         await tell(root, ("user/changepw", {"name": "ada", "password": "se:cr@t"}))
 
 
+@pytest.mark.slow
 async def test_a_token_that_is_gone_is_replaced(guarded: Etcd) -> None:
     registry = open_registry(f"etcd://ada:se%3Acr%40t@127.0.0.1:{guarded.port}?lease_s=60")
     async with registry.register(registration(7001)):
@@ -124,6 +125,7 @@ async def test_a_token_that_is_gone_is_replaced(guarded: Etcd) -> None:
     await registry.close()
 
 
+@pytest.mark.slow
 async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -> None:
     url = f"etcd://ada:se%3Acr%40t@127.0.0.1:{guarded.port}"
     client, server = open_registry(url), open_registry(url)
@@ -138,6 +140,7 @@ async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -
     await server.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("login", "why"),
     [

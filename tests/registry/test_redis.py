@@ -70,6 +70,7 @@ async def test_a_killed_process_is_forgotten_when_its_lease_ends(
         await watch.close()
 
 
+@pytest.mark.slow
 async def test_nothing_of_dead_servers_stays_in_redis(place: ServerPlace, redis: Redis, prefix: str) -> None:
     async with opened(place) as registry, registry.register(registration()):
         await place.crash(registry)

@@ -257,6 +257,7 @@ async def test_sentinels_have_a_login_of_their_own() -> None:
             assert "of-" not in str(caught.value)
 
 
+@pytest.mark.slow
 async def test_a_registration_whose_lease_ran_out_in_an_outage_stays_known_until_it_can_be_renewed(
     place: ServerPlace,
 ) -> None:
@@ -278,6 +279,7 @@ async def test_a_registration_whose_lease_ran_out_in_an_outage_stays_known_until
 # ------------------------------------------------------------------------------------------------ permissions
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("rules", "why"),
     [

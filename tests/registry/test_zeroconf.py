@@ -79,6 +79,7 @@ async def test_contract(check: Check[Leases], place: NetworkPlace) -> None:
     await check(place)
 
 
+@pytest.mark.slow
 async def test_a_killed_process_is_forgotten_when_its_records_are_over(place: NetworkPlace) -> None:
     async with opened(place) as registry:
         watch = Watch(place, registry)

@@ -214,6 +214,7 @@ def test_no_record_does_more_than_be_refused(txt: bytes, port: int) -> None:
 names = st.text(min_size=1, max_size=12)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(names, st.text(max_size=20), max_size=8), names, st.integers(0, 999_999_999))
 def test_what_is_said_is_heard_as_it_was(labels: dict[str, str], service: str, weight: int) -> None:
     trusted = {"ca", "cert", "key", "verify_client", "hostname"}

@@ -184,6 +184,7 @@ READY = [
     [*((left, "before") for left in (*LEFT, about_to_go_on, about_to_call_a_thread)), *READY],
     ids=lambda value: getattr(value, "__name__", value),
 )
+@pytest.mark.usefixtures("small_heap")
 def test_no_line_of_a_crashed_host_runs_in_its_next_life_or_after_the_run(left: Any, rings: str) -> None:
     lines: list[str] = []
     bells: list[asyncio.Future[None]] = []

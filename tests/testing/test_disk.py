@@ -366,6 +366,7 @@ class Model:
         )
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("part", range(4))
 def test_random_operations_and_a_crash_leave_only_what_the_model_allows(part: int) -> None:
     for seed in range(part * 250, (part + 1) * 250):

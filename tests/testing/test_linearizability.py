@@ -338,6 +338,7 @@ def store_history(rng: random.Random, count: int, keys: int) -> History:
     return history
 
 
+@pytest.mark.slow
 def test_a_stale_read_among_2000_operations_is_found_and_shown_by_itself() -> None:
     seed = 11
     print(f"seed {seed}")

@@ -373,6 +373,7 @@ def test_a_fractured_read_among_2000_transactions_is_found_and_shown_by_itself()
     assert set(map(id, anomaly.transactions)) == {id(reader), id(writer)}
 
 
+@pytest.mark.slow
 def test_a_cycle_of_thousands_of_transactions_needs_no_recursion() -> None:
     count = 5_000
     ring = [txn(append(f"k{at}", 1), read(f"k{(at + 1) % count}", 1)) for at in range(count)]

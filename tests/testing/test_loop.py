@@ -33,6 +33,7 @@ def sim_loop() -> SimLoop:
 # ---------------------------------------------------------------------------------------------- time
 
 
+@pytest.mark.slow
 def test_a_day_of_a_periodic_task_takes_two_turns_a_beat() -> None:
     async def main() -> int:
         for beat in range(1, DAY_S + 1):

@@ -61,6 +61,7 @@ def test_which():
 """
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("mode", ["auto", "strict"])
 @pytest.mark.parametrize(
     ("options", "played"),

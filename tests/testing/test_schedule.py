@@ -24,6 +24,7 @@ print(random_schedule(random.Random("7/nemesis"), ["a", "b", "c", "d", "e"], 500
 """
 
 
+@pytest.mark.slow
 def test_the_same_seed_draws_the_same_schedule_in_every_process_and_with_every_hash_seed() -> None:
     texts = {
         subprocess.run(
@@ -55,6 +56,7 @@ def test_every_kind_is_drawn_about_as_often_as_the_gap_says_and_all_ends_before_
     assert min(kinds.count(kind) for kind in KINDS) > 500
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("at_most", [1, 2, 3])
 def test_no_more_hosts_than_allowed_are_broken_at_a_time(at_most: int) -> None:
     most = 0
@@ -100,6 +102,7 @@ def test_a_schedule_that_cannot_be_drawn_says_why(
 # ------------------------------------------------------------------------------------------------------- text
 
 
+@pytest.mark.slow
 def test_the_text_of_500_random_schedules_reads_back_as_what_it_was() -> None:
     for seed in range(500):
         print("seed", seed)

@@ -206,6 +206,7 @@ def test_failing_seeds_are_told_and_what_scenarios_print_is_not(
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_is_the_outcome_of_its_seed_and_the_others_are_played(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("dies"), range(6), jobs=2)))
     assert {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error} == {
@@ -215,6 +216,7 @@ def test_a_process_that_dies_is_the_outcome_of_its_seed_and_the_others_are_playe
     assert sorted(outcomes) == list(range(6))
 
 
+@pytest.mark.slow
 def test_a_process_is_replaced_before_much_can_pile_up_in_it(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +273,7 @@ def test_two_hundred_scenarios_run_the_same_in_two_processes_and_each_seed_diffe
     assert len({outcome.digest for outcome in outcomes}) == 200
 
 
+@pytest.mark.slow
 def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_difference(
     target: Target,
 ) -> None:
@@ -281,6 +284,7 @@ def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_diff
     assert sorted(one.split()) == sorted(other.split())
 
 
+@pytest.mark.slow
 def test_a_run_that_depends_on_the_ones_before_is_told(target: Target) -> None:
     with pytest.raises(Different, match="state that one run leaves"):
         check_same(target("counts"), 0, 1)

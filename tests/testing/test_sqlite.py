@@ -230,6 +230,7 @@ def test_a_program_sees_what_it_sees_with_the_standard_librarys_module() -> None
     assert transcript(lambda: connect(Disk(random.Random(1)), "orders.db")) == expected
 
 
+@pytest.mark.usefixtures("small_heap")
 def test_a_simulation_whose_hosts_have_databases_open_is_freed() -> None:
     async def scenario(sim: Simulation) -> None:
         databases = []

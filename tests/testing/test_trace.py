@@ -37,6 +37,7 @@ def digest(*events: tuple[str, str, str], **details: str | int | float | bool | 
     return trace.digest()
 
 
+@pytest.mark.slow
 def test_equal_runs_have_equal_digests_in_every_process_and_with_every_hash_seed() -> None:
     digests = {
         subprocess.run(

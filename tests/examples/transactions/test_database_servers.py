@@ -40,6 +40,7 @@ async def names(database: Database) -> list[str]:
     return [name for (name,) in rows]
 
 
+@pytest.mark.slow_cases
 async def test_texts_of_users_stay_as_they_are(url: str) -> None:
     texts = [
         "'; DROP TABLE notes; --",

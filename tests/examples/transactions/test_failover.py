@@ -223,6 +223,7 @@ def test_a_coordinator_takes_the_lease_when_its_holder_is_silent() -> None:
     simulate(elect)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_checked", [True, False], ids=["checked", "not checked"])
 def test_no_participant_obeys_a_leader_that_stood_still_after_the_next_one(
     is_checked: bool, monkeypatch: pytest.MonkeyPatch

@@ -65,6 +65,7 @@ async def shop_on(server: DatabaseServer) -> AsyncIterator[RealShop]:
         yield RealShop(urls, databases)
 
 
+@pytest.mark.slow_cases
 async def test_the_shop_sells_in_each_scheme(server: DatabaseServer) -> None:
     async with shop_on(server) as shop:
         for each in SHOPS.values():

@@ -194,6 +194,7 @@ def unprepared() -> Iterator[Postgresql]:
         yield server
 
 
+@pytest.mark.slow
 async def test_postgresql_as_it_comes_is_told_what_it_needs(unprepared: Postgresql) -> None:
     async with stocked(unprepared.new_url()) as database:
         branch = Branch(database)
