@@ -11,7 +11,7 @@ from rpcfw.auth.credentials import credentials_of, refused
 from rpcfw.auth.rules import AccessRule
 from rpcfw.call import Call, Handler
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import Marker, MethodSpec, spec_of
+from rpcfw.interface import Marker, MethodSpec, names_of_extensions, spec_of
 from rpcfw.principal import NOBODY, ON_BEHALF_OF, Principal
 
 Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
@@ -37,7 +37,8 @@ class Login:
 
     Args:
         authenticators: are asked in this order, until one identifies the caller.
-        rules: for services that you cannot decorate: ``{rpcfw.health.Health: public}``.
+        rules: for services that you cannot decorate: ``{rpcfw.health.Health: public}``. A service that extends one
+            of these has its rule at the methods that it inherits.
         delegates: a role. Services with this role may call on behalf of users, and are trusted to state their names and
             roles; see `OnBehalf`. By default no service may.
     """
@@ -60,7 +61,9 @@ class Login:
         if delegates is not None:
             check_text(delegates, "delegates", '"gateway"')
         self.authenticators = authenticators
-        self._rules = {spec_of(interface).name: [rule] for interface, rule in (rules or {}).items()}
+        self._rules = {
+            spec_of(interface).name: (spec_of(interface), rule) for interface, rule in (rules or {}).items()
+        }
         self._delegates = delegates
         self._roles_of: dict[MethodSpec, _Roles | None] = {}
 
@@ -121,10 +124,23 @@ class Login:
     def _find_roles(self, method: MethodSpec) -> _Roles | None:
         """Groups of roles, of which a caller needs one each; None for a public method."""
         rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]
-        rules = rules or self._rules.get(method.service, [])
+        rules = rules or self._given_rules(method)
         if any(rule.is_public for rule in rules):
             return None
         return tuple(rule.roles for rule in rules if rule.roles)
+
+    def _given_rules(self, method: MethodSpec) -> list[AccessRule]:
+        """From `rules`: that of the method's service, or else that of the nearest interface that has the method."""
+        if method.service in self._rules:
+            return [self._rules[method.service][1]]
+        bases = [
+            (spec.interface, rule)
+            for spec, rule in self._rules.values()
+            if method.name in spec.methods and method.service in names_of_extensions(spec.interface)
+        ]
+        overridden = {base for interface, _ in bases for base in interface.__mro__[1:]}
+        rules = [rule for interface, rule in bases if interface not in overridden]
+        return [rule for rule in rules if not rule.is_public] or rules
 
     def _on_behalf(self, call: Call, caller: Principal) -> Principal:
         stated = credentials_of(call).on_behalf_of

@@ -3,16 +3,16 @@
 from rpcfw.interface.compatibility import Change, compare, compare_all
 from rpcfw.interface.declare import (
     idempotent,
-    implemented_spec,
     local,
     method,
-    offload_of,
+    names_of_extensions,
     service,
     spec_of,
     specs_of,
 )
 from rpcfw.interface.decorated import blocking_of, is_async, mark_blocking
 from rpcfw.interface.fit import misfit
+from rpcfw.interface.implementation import implemented_spec, offload_of
 from rpcfw.interface.markers import Marker, check_handled
 from rpcfw.interface.schema import schema_of, service_schema
 from rpcfw.interface.schema_types import Schema
@@ -39,6 +39,7 @@ __all__ = [
     "mark_blocking",
     "method",
     "misfit",
+    "names_of_extensions",
     "offload_of",
     "schema_of",
     "service",

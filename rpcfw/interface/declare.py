@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import abc
 import dataclasses
-import functools
 import inspect
 import re
 import sys
@@ -18,13 +17,13 @@ from typing import Any, TypeVar, overload
 
 from rpcfw.errors import InterfaceError
 from rpcfw.hints import Namespace, class_bindings, namespace_of
-from rpcfw.interface.decorated import blocking_of, function_of, is_async
+from rpcfw.interface.decorated import function_of
 from rpcfw.interface.describer import Describer
 from rpcfw.interface.fingerprint import Fingerprints
-from rpcfw.interface.markers import SERVICE_ATTRIBUTE, is_marked, markers_of, schema_of_markers
+from rpcfw.interface.markers import SERVICE_ATTRIBUTE, is_marked, markers_of
 from rpcfw.interface.options import NO_OPTIONS, MethodOptions, attach, options_of
 from rpcfw.interface.schema import method_schema, service_document
-from rpcfw.interface.signature import Declaration, default_offload, read_method
+from rpcfw.interface.signature import Declaration, read_method
 from rpcfw.interface.spec import MethodSpec, Offload, ServiceSpec
 
 C = TypeVar("C", bound=type)
@@ -157,53 +156,15 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
     return list(found.values())
 
 
-def offload_of(method: MethodSpec, implementation: Any) -> Offload:
-    """Where a method of an implementation runs. Its own ``@method(offload=...)`` counts first, then the interface's.
-
-    If neither is set, a plain ``def`` that returns no stream runs in a thread, as it may block.
-    """
-    function = _written(implementation, method.attribute)
-    blocking = blocking_of(function)
-    if blocking is not None:
-        return blocking[1]
-    own = options_of(function)
-    if own is not None and own.offload is not None:
-        return own.offload
-    if is_async(function):
-        return "none"
-    return method.offload if method.offload != "none" else default_offload(function, method.kind)
-
-
-def _written(implementation: Any, attribute: str) -> Any:
-    """A method as it is stored in the class, or in the object if that has one of its own.
-
-    The class is checked first, because reading an object's `__dict__` makes attribute access slower from then on.
-    """
-    function = inspect.getattr_static(type(implementation), attribute, None)
-    if function is not None and getattr(getattr(implementation, attribute), "__func__", None) is function:
-        return function
-    return inspect.getattr_static(implementation, attribute, None)
-
-
-def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
-    """The description of a service with the markers that the implementing class adds."""
-    cls: Any = type(implementation)
-    return _implemented_spec(spec, cls)
-
-
-@functools.lru_cache(maxsize=1024)
-def _implemented_spec(spec: ServiceSpec, implementation: type) -> ServiceSpec:
-    methods = dict(spec.methods)
-    for name, method in spec.methods.items():
-        markers = markers_of(method.attribute, implementation, spec.interface)
-        if markers != method.markers:
-            schema = {key: value for key, value in method.schema.items() if key != "markers"}
-            schema |= schema_of_markers(markers)
-            methods[name] = dataclasses.replace(method, markers=markers, schema=schema)
-    if methods == spec.methods:
-        return spec
-    schemas = {name: method.schema for name, method in methods.items()}
-    return dataclasses.replace(spec, methods=methods, schema={**spec.schema, "methods": schemas})
+def names_of_extensions(interface: type) -> set[str]:
+    """The names of the services that extend an interface, and so inherit its methods."""
+    names: set[str] = set()
+    subclasses: list[type] = type.__subclasses__(interface)
+    for cls in subclasses:
+        if SERVICE_ATTRIBUTE in vars(cls):
+            names.add(spec_of(cls).name)
+        names |= names_of_extensions(cls)
+    return names
 
 
 def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:

@@ -6,7 +6,6 @@ defined by the code that reads them from a `MethodSpec`.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import inspect
 import json
@@ -15,6 +14,7 @@ from types import FunctionType
 from typing import Any, ClassVar, TypeVar, dataclass_transform
 
 from rpcfw.errors import InterfaceError
+from rpcfw.interface.wrappers import wrapped_by
 
 SERVICE_ATTRIBUTE = "__rpcfw_service__"
 _ATTRIBUTE = "__rpcfw_markers__"
@@ -118,6 +118,31 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
                 )
 
 
+def check_assigned(implementation: Any, attribute: str, function: Any, markers: Sequence[Marker]) -> None:
+    """Raise InterfaceError if a method was assigned, and refers to a function whose marker would have no effect.
+
+    In ``refund = cached(_refund)`` nothing tells whether a rule of `_refund` is meant for `refund`. Only markers that
+    need a middleware are checked.
+
+    Args:
+        implementation: the object that is served.
+        attribute: the method's name.
+        function: the method, as its class or the object has it.
+        markers: those that the method has.
+    """
+    cls = type(implementation)
+    owner = next((each for each in cls.__mro__ if vars(each).get(attribute) is function), None)
+    if owner is not None and _layers(owner, attribute):
+        return
+    for layers in wrapped_by(function, not_through=implementation):
+        for marker in _own(layers[-1]):
+            if marker.middleware and marker not in markers:
+                raise InterfaceError(
+                    f"{cls.__qualname__}.{attribute} is made from a function with {marker!r}, which does not apply to "
+                    f"the method; write it as `def {attribute}` in the class, with {marker!r} above it"
+                )
+
+
 def is_marked(function: Any) -> bool:
     """Whether a function has a marker itself."""
     return bool(_own(function))
@@ -138,29 +163,19 @@ def _own(marked: Any) -> tuple[Marker, ...]:
 
 def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
     """The markers of a method, also below decorators without `functools.wraps`: a lost rule would let everybody in."""
-    outermost = vars(cls)[attribute]
-    found = _own(outermost)
-    for layer in _layers(outermost, f"{cls.__qualname__}.{attribute}", set()):
+    found = _own(vars(cls)[attribute])
+    for layer in _layers(cls, attribute):
         found += tuple(marker for marker in _own(layer) if not any(marker is known for known in found))
     return found
 
 
-def _layers(wrapper: Any, qualname: str, seen: set[int]) -> list[Any]:
-    """The wrappers from this one down to the function of that name, and that function. Empty if it is not in there."""
-    if id(wrapper) in seen or not hasattr(type(wrapper), "__get__"):  # only descriptors can be methods
-        return []
-    seen.add(id(wrapper))
-    held = list(getattr(wrapper, "__dict__", {}).values())
-    if isinstance(wrapper, FunctionType):
-        if wrapper.__code__.co_qualname == qualname:
-            return [wrapper]
-        for cell in wrapper.__closure__ or ():
-            with contextlib.suppress(ValueError):  # a variable without a value yet
-                held.append(cell.cell_contents)
-    for inner in held:
-        if layers := _layers(inner, qualname, seen):
-            return [wrapper, *layers]
-    return []
+def _layers(cls: type, attribute: str) -> tuple[Any, ...]:
+    """The wrappers of a method down to its ``def`` in this class, and that function. Empty if there is no ``def``."""
+    qualname = f"{cls.__qualname__}.{attribute}"
+    for layers in wrapped_by(vars(cls)[attribute]):
+        if type(layers[-1]) is FunctionType and layers[-1].__code__.co_qualname == qualname:
+            return layers
+    return ()
 
 
 def _nearest(levels: Iterable[tuple[Marker, ...]]) -> tuple[Marker, ...]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from rpcfw.argument_checks import check_middleware, shown
 from rpcfw.call import Call, Handler, Middleware, chain
-from rpcfw.interface import Marker, MethodSpec, specs_of
+from rpcfw.interface import Marker, MethodSpec, names_of_extensions, specs_of
+
+_MAX_METHODS = 4096
 
 
 def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -> Middleware:
@@ -19,7 +21,8 @@ def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -
     Args:
         what: an interface, or the class of a marker for all methods that have one.
         middleware: for those calls, the first outermost.
-        methods: names of the interface's methods; by default all of them.
+        methods: names of the interface's methods; by default all of them. They are also chosen in services that extend
+            the interface.
 
     Raises:
         ValueError: the interface has no such method.
@@ -82,5 +85,13 @@ def _named(interface: type, methods: Sequence[str]) -> Callable[[MethodSpec], bo
             raise ValueError(
                 f"methods: {interface.__name__} has no method {name!r}; it has {', '.join(paths)}"
             )
-    wanted: Collection[str] = frozenset(paths[name] for name in methods or paths)
-    return lambda method: method.path in wanted
+    wanted = frozenset(paths[name] for name in methods or paths)
+
+    @functools.lru_cache(maxsize=_MAX_METHODS)
+    def is_chosen(method: MethodSpec) -> bool:
+        return method.path in wanted or any(
+            f"{spec.name}/{method.name}" in wanted and method.service in names_of_extensions(spec.interface)
+            for spec in specs
+        )
+
+    return is_chosen

@@ -288,3 +288,87 @@ def test_a_decorator_that_hides_the_parameters_of_an_interface_is_named():
             @without_wraps
             async def count(self) -> int:
                 return 1
+
+
+REGISTERED = {}
+
+
+def in_a_helper(function):
+    helper = AsObject(functools.partial(function))
+    helpers = {"only": [helper]}
+
+    async def run(*args):
+        return await helpers["only"][0](*args)
+
+    return run
+
+
+def in_a_global(function):
+    REGISTERED["count"] = function
+
+    async def run(*args):
+        return await REGISTERED["count"](*args)
+
+    return run
+
+
+@pytest.mark.parametrize("decorator", [staticmethod, classmethod, in_a_helper, in_a_global])
+async def test_a_rule_holds_wherever_a_decorator_keeps_the_method(rpcfw_memory, decorator):
+    class Shop(Orders):
+        async def place(self, sku: str) -> int:
+            return 0
+
+        @decorator
+        @requires("admin")
+        async def count(*args) -> int:
+            return 1
+
+    async with rpcfw_memory(Shop(), middleware=[Login(lambda call: Principal("eve"))]) as client:
+        assert await client.stub(Orders).place("tea") == 0
+        with pytest.raises(rpcfw.RpcError, match="PERMISSION_DENIED"):
+            await client.stub(Orders).count()
+
+
+class Counting(Orders):
+    async def place(self, sku: str) -> int:
+        return 0
+
+    @requires("admin")
+    async def _count(self) -> int:
+        return 1
+
+
+class Wrapped(Counting):
+    count = without_wraps(Counting._count)
+
+
+class Partial(Counting):
+    count = functools.partialmethod(Counting._count)
+
+
+class Bound(Counting):
+    def __init__(self):
+        self.count = self._count
+
+
+@pytest.mark.parametrize("cls", [Wrapped, Partial, Bound])
+def test_a_server_refuses_an_assigned_method_that_would_lose_a_rule(cls):
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"count is made from a function with @requires\('admin'\)"
+    ):
+        rpcfw.serve(cls(), middleware=[Login(lambda call: Principal("eve"))])
+
+
+async def test_an_object_may_wrap_its_own_method_and_keeps_its_rule(rpcfw_memory):
+    class Shop(Counting):
+        def __init__(self):
+            self.count = without_wraps(self.count)
+            self.other = public(without_wraps(self.place))
+
+        @requires("clerk")
+        async def count(self) -> int:
+            return 1
+
+    async with rpcfw_memory(Shop(), middleware=[Login(lambda call: Principal("eve"))]) as client:
+        with pytest.raises(rpcfw.RpcError, match="wants the role 'clerk'"):
+            await client.stub(Orders).count()
