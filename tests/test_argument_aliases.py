@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 
+import msgspec
+import pydantic
 import pytest
 
-from rpcfw import ClusterOptions
+from rpcfw import ClusterOptions, ConnectionOptions, Limits
 from rpcfw.detector import HeartbeatTimeout
 
 
@@ -28,6 +30,30 @@ def test_an_argument_keeps_its_place_and_is_shown_by_its_name() -> None:
 
 def test_both_names_of_an_argument_are_refused() -> None:
     with pytest.raises(TypeError, match=r"got max_missed_heartbeats and misses=2, .* leave misses out"):
-        ClusterOptions(max_missed_heartbeats=3, misses=2)
+        ClusterOptions(max_missed_heartbeats=4, misses=2)
     with pytest.raises(TypeError, match=r"^HeartbeatTimeout\(\) got .* leave misses out"):
-        HeartbeatTimeout(3.0, 3, misses=2)
+        HeartbeatTimeout(3.0, 4, misses=2)
+
+
+def test_a_changed_field_can_be_replaced_by_its_default() -> None:
+    options = ClusterOptions(misses=7)
+    assert dataclasses.replace(options, max_missed_heartbeats=3) == ClusterOptions()
+    assert dataclasses.replace(options, misses=3) == ClusterOptions()
+
+
+def test_a_subclass_takes_an_older_name_and_gives_it_another_default() -> None:
+    @dataclasses.dataclass(frozen=True)
+    class Ours(ClusterOptions):
+        linger_s: float = 1.0
+
+    assert (Ours().stale_node_grace_s, Ours(misses=7).max_missed_heartbeats) == (1.0, 7)
+
+
+@pytest.mark.parametrize("cls", [Limits, ConnectionOptions])
+@pytest.mark.parametrize("name", ["spin_turns", "busy_poll_turns"])
+def test_options_from_a_configuration_take_either_name(cls, name) -> None:
+    wanted = cls(busy_poll_turns=0)
+    assert msgspec.convert({name: 0}, cls) == wanted
+    assert pydantic.TypeAdapter(cls).validate_python({name: 0}) == wanted
+    assert dataclasses.asdict(wanted)[name] == 0
+    assert msgspec.convert({**msgspec.to_builtins(cls(busy_poll_turns=5)), name: 0}, cls) == wanted

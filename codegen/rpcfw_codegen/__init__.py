@@ -8,12 +8,15 @@ from rpcfw_codegen.files import StaleFile, stale, write
 from rpcfw_codegen.generate import DEFAULT_WIDTH, GeneratedFile, generate
 from rpcfw_codegen.versions import CompatibilityReport, Finding, check, schema_document, schemas_of
 
+Report = CompatibilityReport  # the older name
+
 __all__ = [
     "DEFAULT_WIDTH",
     "CodegenError",
     "CompatibilityReport",
     "Finding",
     "GeneratedFile",
+    "Report",
     "StaleFile",
     "check",
     "generate",

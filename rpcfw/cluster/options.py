@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
-from rpcfw.argument_aliases import older_names
+from rpcfw.argument_aliases import alias_field, resolve_aliases
 from rpcfw.argument_checks import check_function, check_instance, check_maker, check_number, check_objects
 from rpcfw.breaker import Breaker, FailureClassifier, is_failure
 from rpcfw.cluster.events import EventListener, log_event
@@ -25,7 +24,6 @@ _NUMBERS = (
 )
 
 
-@older_names(misses="max_missed_heartbeats", linger_s="stale_node_grace_s")
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClusterOptions:
     """How nodes are watched and chosen. Times in seconds.
@@ -69,12 +67,13 @@ class ClusterOptions:
     on_event: EventListener = log_event
     redirect_to: Callable[[Endpoint], bool] | None = None
 
-    if TYPE_CHECKING:  # by their older names, see `older_names`
-        _: dataclasses.KW_ONLY
-        misses: int = 3
-        linger_s: float = 10.0
+    # older names
+    misses: int = alias_field()
+    linger_s: float = alias_field()
+    alias_values: tuple[int | float, ...] | None = alias_field()
 
     def __post_init__(self) -> None:
+        resolve_aliases(self, misses="max_missed_heartbeats", linger_s="stale_node_grace_s")
         check_objects(self.routers, "routers", "route", 'PreferZone("eu")')
         for name in _NUMBERS:
             check_number(getattr(self, name), name)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
 
-from rpcfw.argument_aliases import older_names
+from rpcfw.argument_aliases import alias_field, resolve_aliases
 from rpcfw.connection.busy_poller import DEFAULT_TURNS
 from rpcfw.wire.handshake import ConnectionLimits
 
 
-@older_names(spin_turns="busy_poll_turns")
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
     """The limits of a server. What is over one is refused, with the reason. Times in seconds, None for never.
@@ -50,6 +48,9 @@ class Limits:
     busy_poll_turns: int = DEFAULT_TURNS
     connection: ConnectionLimits = dataclasses.field(default_factory=ConnectionLimits)
 
-    if TYPE_CHECKING:  # by their older names, see `older_names`
-        _: dataclasses.KW_ONLY
-        spin_turns: int = DEFAULT_TURNS
+    # older names
+    spin_turns: int = alias_field()
+    alias_values: tuple[int | float, ...] | None = alias_field()
+
+    def __post_init__(self) -> None:
+        resolve_aliases(self, spin_turns="busy_poll_turns")

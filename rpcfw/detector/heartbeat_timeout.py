@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 
-from rpcfw.argument_aliases import older_names
-
+_MISSED = 3
 _BELOW_ONE = math.nextafter(1.0, 0.0)
 
 
-@older_names(misses="max_missed_heartbeats")
 class HeartbeatTimeout:
     """Suspicion grows linearly, and reaches 1 when `max_missed_heartbeats` intervals have passed since the last
     heartbeat.
@@ -19,11 +17,21 @@ class HeartbeatTimeout:
     Args:
         interval_s: seconds between two heartbeats.
         max_missed_heartbeats: number of intervals without a heartbeat after which the node counts as lost; at least 1.
+        misses: its older name.
     """
 
     __slots__ = ("_deadline", "_heard_at", "_span_s")
 
-    def __init__(self, interval_s: float, max_missed_heartbeats: int = 3, *, misses: int = 3) -> None:
+    def __init__(
+        self, interval_s: float, max_missed_heartbeats: int = _MISSED, *, misses: int | None = None
+    ) -> None:
+        if misses is not None:
+            if max_missed_heartbeats not in (_MISSED, misses):
+                raise TypeError(
+                    f"HeartbeatTimeout() got max_missed_heartbeats and misses={misses!r}, which is its older name: "
+                    "leave misses out"
+                )
+            max_missed_heartbeats = misses
         if not 0 < interval_s < math.inf:
             raise ValueError(f"interval_s={interval_s!r} must be more than 0 seconds, and finite")
         if max_missed_heartbeats < 1:

@@ -82,7 +82,9 @@ def test_every_option_is_listed_with_its_default(page: str, header: str, options
     listed = {row[0].strip("`"): row[1] for row in table(page, header)}
     made = options()
     assert listed == {
-        field.name: shown(field.name, getattr(made, field.name)) for field in dataclasses.fields(made)
+        field.name: shown(field.name, getattr(made, field.name))
+        for field in dataclasses.fields(made)
+        if field.repr
     }
 
 

@@ -65,7 +65,7 @@ def _modules() -> list[str]:
     """All with an `__all__` but the command line's, and those of the documentation."""
     import rpcfw
 
-    found = {"rpcfw", *DOCUMENTED}
+    found = {"rpcfw", "rpcfw_codegen", *DOCUMENTED}
     for module in pkgutil.walk_packages(rpcfw.__path__, "rpcfw."):
         internal = module.name.startswith("rpcfw.cli") or "._" in module.name
         if not internal and hasattr(importlib.import_module(module.name), "__all__"):
