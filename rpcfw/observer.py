@@ -15,7 +15,8 @@ from typing import Any
 import msgspec
 
 from rpcfw.call import Call
-from rpcfw.core import CallCounts
+from rpcfw.core import CallCounts, plain
+from rpcfw.core.state import state_of
 from rpcfw.errors import Code
 from rpcfw.interface import MethodSpec
 from rpcfw.metadata import Metadata, pack_metadata, unpack_metadata
@@ -125,6 +126,9 @@ class CallCounter(CallCounts, abc.ABC):
     def __init__(self) -> None:
         self.begun = self.quick = self.request_bytes = self.reply_bytes = 0
         self.quick_s, self.quick_limit_s = 0.0, QUICK_S
+
+    def __getstate__(self) -> tuple[Any, dict[str, Any]]:
+        return state_of(self, plain.CallCounts)
 
     @abc.abstractmethod
     def succeeded(self, took_s: float) -> None:

@@ -20,6 +20,7 @@ from rpcfw.argument_checks import explains_names
 from rpcfw.call import Call, Handler, check_timeout, serving
 from rpcfw.call_route import CallRoute
 from rpcfw.core import choice, plain
+from rpcfw.core.state import state_of
 from rpcfw.errors import Code, InterfaceError, RpcError
 from rpcfw.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw.metadata import MetadataChanges, add_metadata
@@ -34,7 +35,6 @@ _NAMED_CALLS = 100
 _PASSED_S = -1e-9
 """Stands for a timeout that has passed: not 0, which would count as no option."""
 _UNARY = CallKind.UNARY
-_COPIED = plain.Stub.__slots__
 
 
 class Caller(Protocol):
@@ -79,10 +79,11 @@ class Stub(core.Stub):
 
     def __copy__(self) -> Self:
         copied = type(self).__new__(type(self))
-        for name in _COPIED:
-            setattr(copied, name, getattr(self, name))
-        if hasattr(self, "__dict__"):
-            vars(copied).update(vars(self))
+        attributes, slots = state_of(self, plain.Stub)
+        for name, value in slots.items():
+            setattr(copied, name, value)
+        if attributes:
+            vars(copied).update(attributes)
         return copied
 
     @explains_names

@@ -10,6 +10,7 @@ import math
 from typing import Any
 
 from rpcfw.core import NodeLoad, plain
+from rpcfw.core.state import state_of
 
 DECAY_S = 1.0
 _exp = math.exp
@@ -56,10 +57,7 @@ class Statistics(NodeLoad):
         self.forget()
 
     def __getstate__(self) -> tuple[Any, dict[str, Any]]:
-        """For copies: Python does not find the fields of a type that is written in C."""
-        classes = (*type(self).__mro__, plain.NodeLoad)
-        names = [name for each in classes for name in vars(each).get("__slots__", ()) if hasattr(self, name)]
-        return getattr(self, "__dict__", None), {name: getattr(self, name) for name in names}
+        return state_of(self, plain.NodeLoad)
 
     def succeeded(self, now: float, latency_s: float) -> None:
         """A call has succeeded, or failed with an error that is not the node's fault."""

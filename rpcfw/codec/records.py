@@ -66,7 +66,7 @@ def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> 
         declared = type(None)
     if declared in _SCALARS:
         return Shape(_SCALARS[declared])
-    if get_origin(declared) is list:
+    if get_origin(declared) is list and get_args(declared):  # `typing.List` has none
         return Shape(item=_shape_of(get_args(declared)[0], within, places))
     if is_union(declared):
         return _union_of([_shape_of(part, within, places) for part in get_args(declared)])

@@ -92,7 +92,7 @@ class ClientRequests(PendingCalls):
                 body = codec.encode_call(call.arguments)
             except Exception:
                 return None  # `call_with_checks` encodes it again, and explains the error
-            if type(body) is not bytes or len(body) > _SMALL_BYTES:
+            if type(body) is not bytes or len(body) > (_SMALL_BYTES - len(head) if head else _SMALL_BYTES):
                 self._encoded = body
                 return None
             self.next_stream = stream + 1

@@ -186,6 +186,14 @@ static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
     return 0;
 }
 
+/* To a middleware it is the function that the plain core gives, with its name and other attributes. */
+static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
+    PyObject *found = PyObject_GenericGetAttr((PyObject *)self, name);
+    if (found != NULL || self->otherwise == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return found;
+    PyErr_Clear();
+    return PyObject_GetAttr(self->otherwise, name);
+}
+
 static PyMemberDef retrying_members[] = {
     {"recover", T_OBJECT_EX, offsetof(Retrying, recover), READONLY, NULL},
     {NULL},
@@ -199,6 +207,7 @@ static PyTypeObject Retrying_Type = {
     .tp_new = PyType_GenericNew,
     .tp_init = (initproc)retrying_init,
     .tp_members = retrying_members,
+    .tp_getattro = (getattrofunc)retrying_getattro,
     .tp_vectorcall_offset = offsetof(Retrying, vectorcall),
     .tp_call = PyVectorcall_Call,
 };

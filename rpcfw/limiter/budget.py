@@ -8,8 +8,10 @@ error is worth a retry, and after which wait, is decided by the middleware `Retr
 from __future__ import annotations
 
 import math
+from typing import Any
 
-from rpcfw.core import UntoldCalls
+from rpcfw.core import UntoldCalls, plain
+from rpcfw.core.state import state_of
 
 _PARTS = 10
 """Calls are counted for each tenth of the window, so that old ones are forgotten a tenth at a time."""
@@ -63,6 +65,9 @@ class RetryBudget(UntoldCalls):
         self._current = 0  # calls of the present part, without the untold ones
         self.untold = 0
         self._next = -math.inf  # when the present part ends
+
+    def __getstate__(self) -> tuple[Any, dict[str, Any]]:
+        return state_of(self, plain.UntoldCalls)
 
     def deposit(self, now: float, calls: int = 1) -> None:
         """Add the tokens for this number of calls. Retries are not counted."""

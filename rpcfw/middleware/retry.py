@@ -112,7 +112,7 @@ class Retry:
                 budget.deposit(asyncio.get_running_loop().time(), 0)
             return attempt(call, recover)
 
-        if calls is None:
+        if calls is None or not isinstance(budget, RetryBudget):
             return retry
         quick: Handler = calls.Retrying(attempt, recover, retry, budget, _DEPOSITED_TOGETHER)
         return quick
