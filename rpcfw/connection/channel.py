@@ -27,7 +27,7 @@ from rpcfw.transport import Transport
 _LEFT_S = 1.0
 """How long connections without calls outlive a client that was not closed."""
 _SPREAD_S = 0.25
-"""A call that finds the first connections of a pool busy waits at least this long for the others."""
+"""While a pool is being opened, a call that finds its open connections busy may wait this long for another one."""
 
 
 class Channel(Pool, RetryableHandler):
@@ -70,6 +70,7 @@ class Channel(Pool, RetryableHandler):
         self.last_end = ""
         self.is_lost = False
         self._reaper: asyncio.TimerHandle | None = None
+        self._age_timers: dict[ClientConnection, asyncio.TimerHandle] = {}
         self._closed = False
         self._turn = 0
 
@@ -163,7 +164,7 @@ class Channel(Pool, RetryableHandler):
         if self._closed:
             message = "this client is closed; make a new one"
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False)
-        # the connections that were ready are closed already
+        # None is open, but the rest of the pool is being opened: wait for that, and do not open one more.
         if not self._ready and self._filling is not None:
             await asyncio.wait([self._filling])
         return self._next() if self._ready else await self._connector.connect()
@@ -204,7 +205,8 @@ class Channel(Pool, RetryableHandler):
         self.sole = connection if self._pool_size == 1 else None
         options, loop = self._shared.options, asyncio.get_running_loop()
         if options.max_age_s is not None:
-            loop.call_later(options.max_age_s * self._shared.rng.uniform(0.9, 1.1), self._replace, connection)
+            age_s = options.max_age_s * self._shared.rng.uniform(0.9, 1.1)
+            self._age_timers[connection] = loop.call_later(age_s, self._replace, connection)
         if options.idle_s is not None and self._reaper is None:
             self._reaper = loop.call_later(options.idle_s, self._reap)
         if self._on_change is not None:
@@ -216,6 +218,8 @@ class Channel(Pool, RetryableHandler):
             self.sole = None
         with contextlib.suppress(ValueError):
             self._ready.remove(connection)
+        if (timer := self._age_timers.pop(connection, None)) is not None:
+            timer.cancel()  # it would keep the connection in memory
         self.last_end = connection.farewell or connection.session.reason
         self.is_lost = connection.session.closed
         if connection.session.closed:

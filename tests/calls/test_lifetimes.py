@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator, Callable
 from typing import Any, cast
 
@@ -365,6 +366,22 @@ def test_an_old_connection_is_replaced_while_its_calls_end_on_it(side: str) -> N
         await place.close()
 
     scenario()
+
+
+@pytest.mark.usefixtures("small_heap")
+@virtual_time
+async def test_connections_that_are_lost_young_are_not_kept_until_their_age() -> None:
+    place = Place("mem")
+    _, stub, client = await begin(place, max_age_s=3600)
+    for _ in range(10):
+        await stub.nothing()
+        server_link(place).abort()
+        await asyncio.sleep(1)
+    await stub.nothing()
+    gc.collect()
+    kind = type(connection_of(client))
+    assert sum(type(each) is kind for each in gc.get_objects()) <= 2
+    await place.close()
 
 
 # ---------------------------------------------------------------------------------------------- the end of a server
