@@ -1,4 +1,4 @@
-"""The route of one call through the nodes of a service: what decides about it, and a trace of what was decided."""
+"""The route of one call through the nodes of a service: where it may go, and a log of who sent it where."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Outcomes(list[tuple[str, Any]]):
 
 
 class CallRoute:
-    """Client side: the way one call takes through the nodes. Calls that are retried, steered or explained have one.
+    """Client side: the way one call takes through the nodes. A call gets one from its caller, or when it is retried.
 
     Give one to a call to learn afterwards who decided what: ``rpcfw.with_options(stub, route=route)``, then print it.
 
@@ -46,6 +46,8 @@ class CallRoute:
 
     def __init__(self, *, pinned: str | Endpoint | None = None, every: bool = False) -> None:
         """Args: pinned: the node's address, or its endpoint."""
+        if isinstance(pinned, str) and "?" in pinned:  # a URL with options, as given to `connect`
+            pinned = Endpoint.parse(pinned)
         if pinned is not None and not isinstance(pinned, str):
             if not isinstance(pinned, Endpoint):
                 raise TypeError(f'pinned={pinned!r} is not an address: write "tcp://10.0.0.1:7000"')

@@ -20,9 +20,9 @@ PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9}
 BUSY = 0.95
 """A client that used more of a processor than this was the bottleneck itself."""
 LATE_S = 0.001
-"""An open loop was not kept if more than a tenth of the calls started later than this after their time."""
+"""An open loop has fallen behind its schedule if more than a tenth of the calls started later than this."""
 JUDGED_FROM_S = 0.25
-"""Shorter loads are not checked for either."""
+"""A shorter run gets no warning of a busy client or of late calls, as it is too short to judge."""
 _ROWS, _BAR = 10, 40
 _EXAMPLE = 100
 """Number of characters shown of an error message."""
@@ -191,6 +191,7 @@ class BenchReport:
                 "The client did not keep the schedule, and the latencies include its delay: "
                 f"try --processes {more}, or a less busy machine."
             )
+        # With few calls in flight a client polls, so a busy processor does not show that it is the limit.
         if self._cpu < BUSY or self.plan.in_flight // self.processes < BUSY_FROM:
             return ""
         return f"The client itself was the limit: the server may be faster; try --processes {more}."

@@ -163,6 +163,7 @@ def test_a_mistake_is_told_where_it_is_made_with_the_value_and_the_mend(
 def test_a_route_pinned_to_an_endpoint_is_pinned_to_its_address() -> None:
     endpoint = rpcfw.Endpoint.parse(f"{URL}?weight=3&zone=eu")
     assert rpcfw.CallRoute(pinned=endpoint).pinned == URL
+    assert rpcfw.CallRoute(pinned=f"{URL}?weight=3").pinned == URL
     assert rpcfw.CallRoute(pinned=URL).pinned == URL
     assert rpcfw.CallRoute().pinned is None
 
