@@ -18,6 +18,7 @@ from rpcfw.middleware import Hedge, Retry
 from rpcfw.observer import CallCounter
 from rpcfw.telemetry import PrometheusMetrics, Tracing
 from tests.calls.place import Place, limits, until
+from tests.calls.virtual import virtual_time
 
 span: contextvars.ContextVar[str] = contextvars.ContextVar("span", default="")
 
@@ -170,8 +171,9 @@ async def test_streams_are_seen_item_by_item_until_their_end(here: Place) -> Non
     assert [seen.code for seen in near.ended[4:]] == [Code.CANCELLED] * 2
 
 
-async def test_failures_say_how_a_call_ended(here: Place) -> None:
-    near, far = Diary(), Diary()
+@virtual_time
+async def test_failures_say_how_a_call_ended() -> None:
+    here, near, far = Place("mem"), Diary(), Diary()
     shop = Shopkeeper()
     server = await here.serve(shop, observers=[far])
     stub = here.connect(server, observers=[near]).stub(Orders)
@@ -194,6 +196,7 @@ async def test_failures_say_how_a_call_ended(here: Place) -> None:
     assert isinstance(far.ended[0].error, OutOfStock)
     assert isinstance(near.ended[0].error, OutOfStock)
     assert not any(seen.refused for seen in far.ended)
+    await here.close()
 
 
 async def test_what_is_refused_before_there_is_a_call_is_told(here: Place) -> None:

@@ -22,7 +22,11 @@ class Told(logging.Handler):
         self.event = threading.Event()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if "blocks the event loop" in record.getMessage():
+        # On a busy machine the watchdog may also report the test's own code.
+        if (
+            record.getMessage().startswith("tests.Sleeper/")
+            and "blocks the event loop" in record.getMessage()
+        ):
             self.messages.append(record.getMessage())
             self.event.set()
 

@@ -82,8 +82,9 @@ class Traced:
 
 
 async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
-    place: Place, spans: Spans
+    virtual_clock: VirtualClock,
 ) -> None:
+    place, spans = Place("mem"), Spans(resource=Resource({}))  # the default resource starts threads
     traced = Traced(place, spans)
     fourth = [await traced.serve(Hop()), await traced.serve(Hop())]
     third = await traced.serve(Hop(traced.connect(*fourth, middleware=[Hedge(after_s=0.0)]), failures=1))
@@ -113,6 +114,7 @@ async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
         dict(event.attributes) for span in ended for event in span.events if event.name == "attempt failed"
     ]
     assert {"rpcfw.attempt": 1, "rpc.status_code": "UNAVAILABLE"}.items() <= failed[0].items()
+    await place.close()
 
 
 async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Place, spans: Spans) -> None:
