@@ -31,7 +31,8 @@ async def test_the_error_of_a_call_is_freed_with_whoever_caught_it(
             return weakref.ref(error)
         raise AssertionError("the call did not fail")
 
-    await failed()  # connects
+    await served.stub.nothing()  # connects, however long that takes
+    await failed()
     gc.collect()
     gc.disable()
     try:

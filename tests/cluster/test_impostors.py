@@ -126,8 +126,12 @@ async def test_without_the_real_server_a_call_fails_rather_than_reach_an_imposto
             cluster=rpcfw.ClusterOptions(wait_s=0.2),
         ) as client,
     ):
-        with pytest.raises(rpcfw.RpcError, match="certificate"):
-            await client.stub(Vault).open("secret")
+        reason = "not connected yet"
+        while "not connected yet" in reason:  # on a busy machine the handshake outlasts the wait
+            with pytest.raises(rpcfw.RpcError) as caught:
+                await client.stub(Vault).open("secret")
+            reason = caught.value.message
+        assert "certificate" in reason
     assert vault.calls == 0
     for each in (registry, watcher):
         await each.close()
