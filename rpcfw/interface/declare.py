@@ -230,7 +230,7 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
             continue
         function = value if isinstance(value, FunctionType) else None
         if function is None:
-            if options is NO_OPTIONS and not is_marked(value):
+            if options is NO_OPTIONS and not (callable(value) and is_marked(definer, attribute)):
                 continue
             function = function_of(value)
             if function is None:

@@ -8,7 +8,7 @@ import inspect
 from typing import Any
 
 from rpcfw.interface.decorated import blocking_of, is_async
-from rpcfw.interface.markers import check_assigned, markers_of, schema_of_markers
+from rpcfw.interface.markers import Marker, check_assigned, markers_of, schema_of_markers
 from rpcfw.interface.options import options_of
 from rpcfw.interface.signature import default_offload
 from rpcfw.interface.spec import MethodSpec, Offload, ServiceSpec
@@ -48,7 +48,11 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
     Raises InterfaceError if a marker would be lost.
     """
     cls: Any = type(implementation)
-    implemented = _implemented_spec(spec, cls)
+    implemented = _remembered(spec, cls)
+    for name, method in implemented.methods.items():
+        if method.markers != _markers(spec, spec.methods[name], cls):  # the class was changed, as by a mock
+            implemented = _implemented(spec, cls)
+            break
     for method in implemented.methods.values():
         function = _written(implementation, method.attribute) or getattr(
             implementation, method.attribute, None
@@ -57,11 +61,10 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
     return implemented
 
 
-@functools.lru_cache(maxsize=1024)
-def _implemented_spec(spec: ServiceSpec, implementation: type) -> ServiceSpec:
+def _implemented(spec: ServiceSpec, implementation: type) -> ServiceSpec:
     methods = dict(spec.methods)
     for name, method in spec.methods.items():
-        markers = markers_of(method.attribute, implementation, spec.interface)
+        markers = _markers(spec, method, implementation)
         if markers != method.markers:
             schema = {key: value for key, value in method.schema.items() if key != "markers"}
             schema |= schema_of_markers(markers)
@@ -70,3 +73,14 @@ def _implemented_spec(spec: ServiceSpec, implementation: type) -> ServiceSpec:
         return spec
     schemas = {name: method.schema for name, method in methods.items()}
     return dataclasses.replace(spec, methods=methods, schema={**spec.schema, "methods": schemas})
+
+
+_remembered = functools.lru_cache(maxsize=1024)(_implemented)
+"""Servers of one class share their methods' specs, and with these their codecs."""
+
+
+def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
+    """The markers of a method. Those that the interface declared stay if its function has been replaced since."""
+    is_replaced = markers_of(method.attribute, spec.interface) != method.markers
+    replaced = method.markers if is_replaced else ()
+    return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)

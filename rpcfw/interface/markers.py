@@ -87,15 +87,15 @@ class Marker:
         return {"name": self.schema_name, "values": values}
 
 
-def markers_of(attribute: str, *classes: type) -> tuple[Marker, ...]:
+def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
     """The markers of a method, collected from these classes and their bases. Earlier classes take precedence.
 
     For each kind of marker, the ones on a method override those on a class, and those on a class override those on its
-    bases. One method may have several of a kind.
+    bases. One method may have several of a kind. `replaced` are those of a method that its class has no more.
     """
     lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
     of_methods = [_of_method(cls, attribute) for cls in lineage if attribute in vars(cls)]
-    return _nearest([*of_methods, *map(_own, lineage)])
+    return _nearest([*of_methods, replaced, *map(_own, lineage)])
 
 
 def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
@@ -143,9 +143,9 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
                 )
 
 
-def is_marked(function: Any) -> bool:
-    """Whether a function has a marker itself."""
-    return bool(_own(function))
+def is_marked(cls: type, attribute: str) -> bool:
+    """Whether an attribute of this class has a marker, itself or below its decorators."""
+    return bool(_of_method(cls, attribute))
 
 
 def schema_of_markers(markers: Sequence[Marker]) -> dict[str, Any]:

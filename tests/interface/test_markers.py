@@ -4,6 +4,7 @@ import functools
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
+from unittest import mock
 
 import pytest
 
@@ -372,3 +373,49 @@ async def test_an_object_may_wrap_its_own_method_and_keeps_its_rule(rpcfw_memory
     async with rpcfw_memory(Shop(), middleware=[Login(lambda call: Principal("eve"))]) as client:
         with pytest.raises(rpcfw.RpcError, match="wants the role 'clerk'"):
             await client.stub(Orders).count()
+
+
+async def refuses_eve(rpcfw_memory, service) -> bool:
+    async with rpcfw_memory(service, middleware=[Login(lambda call: Principal("eve"))]) as client:
+        try:
+            await client.stub(type(service)).count()
+        except rpcfw.RpcError as error:
+            return error.code is rpcfw.Code.PERMISSION_DENIED
+    return False
+
+
+async def test_a_mock_of_a_declared_method_has_its_rule(rpcfw_memory):
+    @rpcfw.service
+    @public
+    class Shop:
+        @requires("admin")
+        async def count(self) -> int:
+            return 1
+
+    with mock.patch.object(Shop, "count", return_value=5):
+        assert await refuses_eve(rpcfw_memory, Shop())
+    assert await refuses_eve(rpcfw_memory, Shop())
+
+
+async def test_the_rule_of_an_implementation_is_back_when_its_mock_has_ended(rpcfw_memory):
+    class Shop(Counting):
+        @requires("admin")
+        async def count(self) -> int:
+            return 1
+
+    with mock.patch.object(Shop, "count", return_value=5):
+        await refuses_eve(rpcfw_memory, Shop())
+    assert await refuses_eve(rpcfw_memory, Shop())
+
+
+def test_a_marked_method_does_not_leave_its_service_unnoticed():
+    with pytest.raises(rpcfw.InterfaceError, match=r"Shop\.count has options, but is a AsObject"):
+
+        @rpcfw.service
+        class Shop:
+            async def place(self) -> None: ...
+
+            @AsObject
+            @requires("admin")
+            async def count(self) -> int:
+                return 1
