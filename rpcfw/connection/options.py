@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 
 from rpcfw.argument_aliases import alias_field, resolve_aliases
+from rpcfw.argument_checks import check_instance
 from rpcfw.connection.busy_poller import DEFAULT_TURNS
+from rpcfw.option_checks import check_numbers
 from rpcfw.wire.handshake import ConnectionLimits
 
 
@@ -51,3 +53,5 @@ class ConnectionOptions:
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
+        check_numbers(self, ConnectionOptions)
+        check_instance(self.settings, "settings", ConnectionLimits, "ConnectionLimits(...)")

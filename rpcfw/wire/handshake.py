@@ -13,6 +13,7 @@ from typing import Any
 import msgpack
 
 from rpcfw.errors import ProtocolError
+from rpcfw.option_checks import check_numbers
 from rpcfw.wire.frames import HELLO, MAGIC, VERSION, frame
 
 MIN_FRAME_BYTES = 16 * 1024
@@ -40,6 +41,11 @@ class ConnectionLimits:
     max_streams: int = 2048
     max_metadata_bytes: int = 16 * 1024
     window_bytes: int = 256 * 1024
+
+    def __post_init__(self) -> None:
+        check_numbers(self, ConnectionLimits, most=MAX_SIZE)
+        for field in dataclasses.fields(ConnectionLimits):
+            _size(field.name, getattr(self, field.name))
 
 
 Settings = ConnectionLimits  # the older name
@@ -100,7 +106,10 @@ class Hello:
                     f"the peer speaks version {version!r} of the protocol; this side speaks {VERSION}"
                 )
             settings = ConnectionLimits(
-                **{field.name: _size(fields, field.name) for field in dataclasses.fields(ConnectionLimits)}
+                **{
+                    field.name: _size(field.name, fields[field.name])
+                    for field in dataclasses.fields(ConnectionLimits)
+                }
             )
             places = fields.get("places", {})
             services = {
@@ -121,8 +130,7 @@ class Hello:
         return cls(settings, services, memory)
 
 
-def _size(fields: dict[str, Any], name: str) -> int:
-    value = fields[name]
+def _size(name: str, value: Any) -> int:
     least = MIN_FRAME_BYTES if name == "max_frame_bytes" else 1
     if type(value) is not int or not least <= value <= MAX_SIZE:
         raise ValueError(f"{name}={value!r} is not a size from {least:,} to {MAX_SIZE:,}")

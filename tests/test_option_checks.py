@@ -1,0 +1,47 @@
+"""Limits from a configuration: a wrong one is named at once, and one that is only spelt otherwise works."""
+
+import math
+
+import pytest
+
+import rpcfw
+from rpcfw import ConnectionLimits, ConnectionOptions, Limits
+
+
+@pytest.mark.parametrize(
+    ("cls", "given", "said"),
+    [
+        (Limits, {"connection": {"max_streams": 5}}, r"write ConnectionLimits\(max_streams=5\)"),
+        (ConnectionOptions, {"settings": {"max_streams": 5}}, r"settings=.* write ConnectionLimits\("),
+        (Limits, {"max_memory_bytes": "1e9"}, "max_memory_bytes='1e9' is text"),
+        (Limits, {"idle_s": "60"}, "idle_s='60' is text: write 60"),
+        (ConnectionOptions, {"keepalive_s": "60"}, "keepalive_s='60' is text"),
+        (Limits, {"max_running": None}, "max_running=None is not a number"),
+        (Limits, {"threads": -1}, "threads=-1 must be 0 or more"),
+        (Limits, {"stall_s": math.nan}, "stall_s=nan must be 0 or more"),
+        (ConnectionLimits, {"max_streams": "5"}, "max_streams='5' is text"),
+        (ConnectionLimits, {"max_frame_bytes": 100}, "max_frame_bytes=100 is not a size from 16,384"),
+        (ConnectionLimits, {"max_message_bytes": 1 << 40}, "max_message_bytes=1099511627776 is not a size"),
+    ],
+)
+def test_a_wrong_limit_is_named(cls, given, said):
+    with pytest.raises((TypeError, ValueError), match=said):
+        cls(**given)
+
+
+@rpcfw.service("tests.Scale")
+class Scale:
+    async def weigh(self, data: bytes) -> int:
+        return len(data)
+
+
+@pytest.mark.both_loops
+async def test_counts_may_be_floats_or_endless_and_times_none():
+    sizes = ConnectionLimits(max_message_bytes=160e6, max_streams=math.inf)
+    never = dict.fromkeys(["handshake_timeout_s", "keepalive_timeout_s", "idle_s"])
+    limits = Limits(max_running=math.inf, max_memory_bytes=1e9, connection=sizes, stall_s=None, **never)
+    async with (
+        rpcfw.serve(Scale(), limits=limits) as server,
+        rpcfw.connect(server.endpoint, options=ConnectionOptions(pool_size=2.0, **never)) as client,
+    ):
+        assert await client.stub(Scale).weigh(bytes(20_000_000)) == 20_000_000
