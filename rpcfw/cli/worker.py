@@ -22,7 +22,7 @@ from rpcfw.cli.output import reporting, say
 from rpcfw.cli.run import RunOptions, ignore, serve
 from rpcfw.cli.shutdown import Shutdown
 from rpcfw.cli.source_watch import own_files
-from rpcfw.cli.worker_messages import Order, PortRequest, Sources, WorkerStatus
+from rpcfw.cli.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
 from rpcfw.endpoint import Endpoint
 
 
@@ -45,6 +45,7 @@ def main(descriptor: str, options_json: str) -> None:
     def tell(server: rpcfw.Server, hint: str) -> None:
         link.sendall(_status(server, hint).to_line())
         telling.append(asyncio.get_running_loop().create_task(_report_changes(link, server, hint)))
+        _send_heartbeats(link)
 
     with reporting(debug=options.debug), Shutdown(ignore, supervised=True) as shutdown:
         threading.Thread(
@@ -61,6 +62,13 @@ def main(descriptor: str, options_json: str) -> None:
 def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
     services = {spec.name: spec.version for spec in server.specs}
     return WorkerStatus(hint, services, server.health.unhealthy(), server.grace_s)
+
+
+def _send_heartbeats(link: socket.socket) -> None:
+    """Show the supervisor that the event loop runs, from now on."""
+    with contextlib.suppress(OSError):  # the supervisor is gone, or does not read
+        link.send(b"\n", socket.MSG_DONTWAIT)
+    asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
 
 
 async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) -> None:

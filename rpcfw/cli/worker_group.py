@@ -35,6 +35,7 @@ class WorkerGroup:
         specs: the services, known once a worker serves.
         endpoints: where the workers listen; empty until one does.
         health: a service is healthy if it is healthy at one of the workers.
+        hanging: the numbers of the workers whose event loop does not run.
     """
 
     def __init__(self, endpoints: Sequence[str] = ()) -> None:
@@ -42,6 +43,7 @@ class WorkerGroup:
         self.specs: list[OfferedService] = []
         self.endpoints: tuple[Endpoint, ...] = ()
         self.health = Health(())
+        self.hanging: set[int] = set()
         self._endpoints: tuple[Endpoint, ...] = ()
         self.listen_at(endpoints)
         self._statuses: dict[int, WorkerStatus] = {}
@@ -50,7 +52,7 @@ class WorkerGroup:
     @property
     def is_serving(self) -> bool:
         """Whether any worker accepts calls."""
-        return bool(self._statuses)
+        return bool(self._statuses.keys() - self.hanging)
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
         """Set the endpoints where the workers will listen."""
@@ -68,6 +70,7 @@ class WorkerGroup:
     def remove(self, number: int) -> None:
         """Remove a worker that has stopped serving."""
         self._statuses.pop(number, None)
+        self.hanging.discard(number)
         self._update_health()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:

@@ -7,6 +7,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
+HEARTBEAT_S = 1.0
+"""A worker that serves sends an empty line at this interval, from its event loop."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Message:

@@ -27,7 +27,7 @@ from rpcfw.cli.shutdown import end_now
 from rpcfw.cli.signals import SignalListener, asks_again
 from rpcfw.cli.source_watch import SourceWatch
 from rpcfw.cli.worker_group import WorkerGroup
-from rpcfw.cli.worker_messages import Order, PortRequest, WorkerStatus, message_of
+from rpcfw.cli.worker_messages import HEARTBEAT_S, Order, PortRequest, WorkerStatus, message_of
 from rpcfw.cli.worker_process import WorkerProcess, exit_reason
 from rpcfw.endpoint import Endpoint
 from rpcfw.transport import without_overlap
@@ -40,6 +40,8 @@ HURRY_S = 5.0
 """Seconds that workers have to close their resources when they are told to end at once."""
 MAX_FAILED_STARTS = 5
 """The supervisor gives up after this number of failed starts in a row while no worker is serving."""
+MAX_MISSED_HEARTBEATS = 10
+"""A worker hangs when it has missed this number in a row. They are counted, so a pause of the supervisor is one."""
 RENEWAL_S = 1.0
 """Seconds that calls in progress have to end after a file has changed."""
 SIGNALLED_S = 0.5
@@ -253,9 +255,33 @@ class Supervisor:
         worker.order(Order(listen=self._options.listen))
 
     async def _follow_status(self, worker: WorkerProcess) -> None:
-        """Record each status that a worker reports."""
-        while (line := await worker.line()) is not None:
-            self._group.update(worker.number, WorkerStatus.from_line(line))
+        """Record each status that a worker reports, and say when it hangs."""
+        loop, missed = asyncio.get_running_loop(), 0
+        reading = loop.create_task(worker.line())
+        try:
+            while True:
+                await asyncio.wait([reading], timeout=HEARTBEAT_S)
+                if not reading.done():
+                    missed += 1
+                    # with --reload it may stand in a debugger
+                    if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
+                        self._group.hanging.add(worker.number)
+                        say(
+                            f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and the system still gives it "
+                            "connections; if it does not go on, end it with kill -9, and a new one starts"
+                        )
+                    continue
+                if (line := reading.result()) is None:
+                    return
+                reading, missed = loop.create_task(worker.line()), 0
+                if worker.number in self._group.hanging:
+                    self._group.hanging.remove(worker.number)
+                    say(f"{worker} goes on")
+                if line:
+                    self._group.update(worker.number, WorkerStatus.from_line(line))
+        finally:
+            reading.cancel()
+            await asyncio.wait([reading])  # it must not read from a link that is closed
 
     def _fail(self, error: Exception) -> None:
         """Stop because of this error, which `run` raises at the end."""

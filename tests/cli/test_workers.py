@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import signal
 import socket
 import subprocess
@@ -108,6 +109,45 @@ class StubWorker:
     def order(self, order: Order) -> None: ...
     def kill(self) -> None: ...
     def forget(self) -> None: ...
+
+
+async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
+    virtual_clock: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lines: asyncio.Queue[bytes] = asyncio.Queue()
+    worker: Any = StubWorker(1, serves=True)
+    lines.put_nowait(worker.words.pop())
+    worker.line, worker.ended = lines.get, asyncio.Event().wait
+
+    async def begin(number: int, options: RunOptions) -> StubWorker:
+        return worker
+
+    monkeypatch.setattr(WorkerProcess, "start", begin)
+    supervisor = Supervisor(RunOptions("shop.py"), 1, RegistrationOptions(), contextlib.ExitStack())
+    running = asyncio.create_task(supervisor.run(types.SimpleNamespace(take_over=lambda: None)))
+    for silent_s, hangs in (9.5, False), (9.5, False), (10.5, True):
+        await asyncio.sleep(silent_s)
+        assert ("has hung for 10 s" in capsys.readouterr().err) is hangs
+        assert supervisor._group.is_serving is not hangs
+        lines.put_nowait(b"")
+    await asyncio.sleep(0.5)
+    assert "goes on" in capsys.readouterr().err
+    assert supervisor._group.is_serving
+    running.cancel()
+    await asyncio.wait([running])
+
+
+@pytest.mark.slow
+def test_a_stopped_worker_is_named_and_no_other(start: Start) -> None:
+    running = start("run", "shop.py", *FREE_PORT, "--workers", "2")
+    _, (stopped, _) = serving(running, 2)
+    os.kill(stopped, signal.SIGSTOP)
+    try:
+        assert f"(pid {stopped})" in running.wait_for("has hung")
+    finally:
+        os.kill(stopped, signal.SIGCONT)
+    running.wait_for("goes on")
+    assert running.text.count("has hung") == 1
 
 
 async def test_a_supervisor_gives_up_when_no_worker_can_start_any_more(
