@@ -21,9 +21,9 @@ import rpcfw.detector
 import rpcfw.middleware
 import rpcfw.router
 from benchmarks import balancers, plots
-from benchmarks.acceptance import criteria
 from benchmarks.page import filled
 from benchmarks.results import load
+from benchmarks.subject import Workload
 from rpcfw.breaker import Recovery
 from rpcfw.cli.main import app
 from rpcfw.cli.output import EXIT_CODES
@@ -278,14 +278,23 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
     assert not set(pages()) - found
 
 
-def test_the_readme_promises_no_more_speed_than_was_measured() -> None:
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert "over 25 times the calls per second of grpc.aio, over 4 times those of the" in text
-    assert "over a million items a second in a stream" in text
-    aims = criteria(load(ROOT / "benchmarks/results/latest.json"))
-    told = [aim for aim in aims if re.search("64 in flight, over|server stream, items per second", aim.what)]
-    assert len(told) == 3
-    assert all((aim.measured or 0) > promised for aim, promised in zip(told, (25, 4, 1e6), strict=True))
+@pytest.mark.parametrize(
+    "file",
+    [ROOT / "benchmarks/results/latest.json", *sorted(ROOT.glob("benchmarks/results/others/*.json"))],
+    ids=lambda file: file.stem,
+)
+def test_the_readme_promises_no_more_speed_than_was_measured(file: Path) -> None:
+    text = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
+    assert "over 40 times the calls per second of grpc.aio, over 5 times those of the" in text
+    assert "without the compiled core, over 20 and over 3 times" in text
+    results = load(file)
+    is_compiled = "compiled" in results.versions["rpcfw"]
+    promised = {"rpcfw": (40, 5), "rpcfw, plain core": (20, 3)} if is_compiled else {"rpcfw": (20, 3)}
+    grpc, peers = results.cell(Workload.GET_ORDER, 64, "grpc.aio"), results.peers(Workload.GET_ORDER, 64)
+    for subject, (over_grpc, over_all) in promised.items():
+        ours = results.cell(Workload.GET_ORDER, 64, subject)
+        assert results.ratio(ours, grpc) > over_grpc
+        assert min(results.ratio(ours, peer) for peer in peers) > over_all
 
 
 def _without_code(page: Path) -> str:
