@@ -20,7 +20,7 @@ from rpcfw.registry import zeroconf as under_test
 from rpcfw.registry.zeroconf import ZeroconfRegistry
 from rpcfw.registry.zeroconf_announcer import Announcer
 from rpcfw.registry.zeroconf_cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE
-from rpcfw.registry.zeroconf_network import BURST, MAX_PACKET_BYTES
+from rpcfw.registry.zeroconf_network import MAX_PACKET_BYTES
 from rpcfw.registry.zeroconf_query import OneShotQuerier
 from rpcfw.registry.zeroconf_records import MAX_TXT_BYTES, Announcement, txt_of
 from rpcfw.testing import registry_contract
@@ -426,7 +426,7 @@ def flood(count: int, group: str) -> Iterator[bytes]:
 
 @pytest.mark.slow
 async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
-    place: NetworkPlace, group: str
+    place: NetworkPlace, group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(place) as server, opened(place) as client, server.register(registration()):
         assert isinstance(client, ZeroconfRegistry)
@@ -443,13 +443,19 @@ async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
         client._network._received = counted
         tracemalloc.start()
         before, _ = tracemalloc.get_traced_memory()
-        for number, data in enumerate(packets):
-            client._network.receive(data, "127.0.0.1", lambda: None)
-            if number % 1000 == 0:
-                await asyncio.sleep(0)
+        with (
+            monkeypatch.context() as patch
+        ):  # a budget of 5,000 packets, however long the machine takes for them
+            patch.setattr("rpcfw.registry.zeroconf_network.PACKETS_PER_S", 0)
+            patch.setattr("rpcfw.registry.zeroconf_network.BURST", 5000)
+            client._network._budget = 5000
+            for number, data in enumerate(packets):
+                client._network.receive(data, "127.0.0.1", lambda: None)
+                if number % 1000 == 0:
+                    await asyncio.sleep(0)
         after, _ = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        assert len(read) < BURST + 8000, "the others are dropped unread"
+        assert 4000 < len(read) <= 5000, "the others are dropped unread"
         assert len(client._cache) <= MAX_IN_ALL + MAX_INCOMPLETE
         assert after - before < 20_000_000
         assert registration() in client._cache.of("shop.Orders")
@@ -457,6 +463,7 @@ async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
         await watch.close()
 
 
+@pytest.mark.slow
 async def test_a_flood_through_the_network_leaves_a_server_where_it_was(
     place: NetworkPlace, group: str
 ) -> None:
