@@ -55,6 +55,7 @@ def test_the_published_sequence_of_weights_5_1_1() -> None:
     assert names(balancer.pick(nodes, PLAIN) for _ in range(14)) == "a a b a c a a a a b a c a a"
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 1000), min_size=1, max_size=12), st.integers(1, 200))
 @example([5, 1, 1], 7)
 def test_any_weights_give_the_published_sequence(weights: list[int], count: int) -> None:

@@ -373,7 +373,7 @@ def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_p
     assert json.loads(done.err)["error"] == "UNAVAILABLE"
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_ctrl_c_reports_what_was_measured_so_far(start: Start, folder: Path, processes: str) -> None:
     (folder / "counter.py").write_text(COUNTER)
@@ -398,7 +398,7 @@ def test_ctrl_c_in_the_warm_up_measures_nothing(start: Start, folder: Path) -> N
     assert re.search(r"^calls +0  interrupted by Ctrl-C$", running.text, re.MULTILINE)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_a_server_that_goes_away_meanwhile_is_an_error_of_the_calls(
     start: Start, folder: Path, processes: str

@@ -122,7 +122,7 @@ def test_a_registry_that_comes_later_gets_the_registration_then(listed: Path, st
     assert len(entries(listed)) == 1
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_wildcard_address_is_not_listed_but_what_is_advertised_is(
     listed: Path, start: Start, workers: tuple[str, ...]
@@ -178,6 +178,7 @@ def test_the_hint_of_a_server_at_all_addresses_is_one_that_works(start: Start, r
     assert rpcfw("list", "-e", found[1]).code == 0
 
 
+@pytest.mark.slow
 def test_one_server_refuses_the_same_options(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--register", "nowhere://")
     assert running.code() == 2

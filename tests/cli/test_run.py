@@ -47,6 +47,7 @@ def test_a_file_is_served_and_called_with_what_it_says_itself(folder: Path, star
     assert (done.returncode, done.stdout, done.stderr) == (0, "Hello, Ada!\n", "")
 
 
+@pytest.mark.slow
 def test_a_function_that_makes_the_server_may_set_up_logging(folder: Path, start: Start) -> None:
     making = """
 import logging
@@ -60,6 +61,7 @@ def create():
     start("run", "app.py:create", *FREE_PORT).wait_for("own log")
 
 
+@pytest.mark.slow
 def test_every_endpoint_is_served_and_told(folder: Path, start: Start, rpcfw: Rpcfw) -> None:
     running = start("run", "shop.py", "--listen", f"unix://{folder}/shop.sock", *FREE_PORT, "--no-uvloop")
     endpoints = [running.serving()[0], running.serving()[0]]
@@ -77,6 +79,7 @@ def test_uvloop_is_used_where_it_is_installed_and_tracebacks_are_sent_in_dev_mod
     assert 'raise ZeroDivisionError("no")' in failed.err
 
 
+@pytest.mark.slow
 def test_a_taken_port_is_told_with_the_fix(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         running = start("run", "shop.py", "--listen", f"tcp://127.0.0.1:{taken.getsockname()[1]}")
@@ -112,7 +115,7 @@ async def test_a_signal_lets_calls_in_progress_end_and_the_exit_code_is_0(folder
     assert await asyncio.to_thread(running.code) == 0
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 async def test_a_second_signal_ends_at_once(start: Start, number: signal.Signals, code: int) -> None:
     running = start("run", "shop.py", *FREE_PORT)
@@ -127,6 +130,7 @@ async def test_a_second_signal_ends_at_once(start: Start, number: signal.Signals
     assert caught.value.code is rpcfw.Code.UNAVAILABLE
 
 
+@pytest.mark.slow
 async def test_a_handler_that_does_not_end_is_cut_off_at_the_end_of_the_grace(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--grace", "0.05")
     call = await call_in_progress(running, "forever", "waiting")

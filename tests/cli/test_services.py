@@ -214,6 +214,7 @@ def test_the_table_is_aligned_and_readable_without_colours(rpcfw: Rpcfw, shop: s
     assert "refused" in lost[heads.index("NOTE") :]
 
 
+@pytest.mark.slow
 def test_json_is_one_document(rpcfw: Rpcfw, shop: str, listed: Path) -> None:
     enlist(listed, shop)
     done = rpcfw("services", "--json", RPCFW_REGISTRY=f"folder://{listed}")

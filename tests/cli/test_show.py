@@ -6,6 +6,8 @@ import json
 import shlex
 from pathlib import Path
 
+import pytest
+
 from rpcfw.cli.samples import sample_arguments
 from rpcfw.interface import compare_all
 from tests.cli.conftest import Rpcfw, Start
@@ -29,6 +31,7 @@ class Strict:
 """
 
 
+@pytest.mark.slow
 def test_services_are_listed_in_aligned_columns(at_shop: Rpcfw) -> None:
     heads, _, row = at_shop("list").out.splitlines()
     assert row.split() == ["shop.Orders", "2.1", "17", "Takes", "orders."]

@@ -60,6 +60,7 @@ def test_seeds_that_pass_end_in_a_line_that_says_so(rpcfw: Rpcfw) -> None:
     assert last == "seeds 4, violations 0"
 
 
+@pytest.mark.slow
 def test_a_scenario_that_simulates_nothing_is_not_said_to_have_lasted(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster.py:calculates", "--seeds", "2", "--jobs", "1")
     assert re.fullmatch(r"it took \d+\.\d s\nseeds 2, violations 0\n", done.out)

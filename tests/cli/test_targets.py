@@ -132,7 +132,7 @@ def test_a_registry_of_ours_that_is_away_is_named_once_with_the_fix(rpcfw: Rpcfw
     )
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [["call", "shop.Orders.get", "order_id=7"], ["list"], ["describe", "shop.Orders"]]
 )

@@ -84,7 +84,7 @@ class World:
         ]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_s", [30.0, 1.0])
 def test_a_busy_server_that_was_cut_off_gets_calls_again_within_two_seconds(timeout_s: float) -> None:
     async def scenario(simulation: Simulation) -> None:

@@ -695,6 +695,7 @@ class _Storm:
         fleet.desks[name].gate.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @virtual_time
 @pytest.mark.usefixtures("small_heap")

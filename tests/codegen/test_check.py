@@ -35,7 +35,7 @@ def versions(project: Project) -> Project:
     return project
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"), [("old", "new"), ("old/contract.py", "new/contract.py"), ("old/", "new/")]
 )
@@ -50,12 +50,14 @@ def test_two_versions_of_one_module_do_not_mix(versions: Project, old: str, new:
     ]
 
 
+@pytest.mark.slow
 def test_a_version_with_itself_has_no_change(versions: Project) -> None:
     report = check("old", "old/contract.py", directory=versions.root)
     assert report.findings == ()
     assert report.text() == "no change from old to old/contract.py, 1 service\n"
 
 
+@pytest.mark.slow
 def test_the_text_has_a_line_for_each_change_in_columns_and_a_sum(versions: Project) -> None:
     first, second, third, total = check("old", "new", directory=versions.root).text().splitlines()
     assert first.startswith("BREAKING  method removed   shop.Orders.drop: the method was removed")
@@ -64,6 +66,7 @@ def test_the_text_has_a_line_for_each_change_in_columns_and_a_sum(versions: Proj
     assert total == "1 breaking and 2 safe changes from old to new, 2 services"
 
 
+@pytest.mark.slow
 def test_a_warning_stands_between_what_breaks_and_what_is_safe(versions: Project) -> None:
     versions.module(
         "old/contract.py", OLD.replace("order_id: int) -> None", "order_id: int, by: str = '') -> None")
@@ -88,6 +91,7 @@ def test_a_warning_stands_between_what_breaks_and_what_is_safe(versions: Project
     assert [change["warning"] for change in document["changes"]] == [False, True, True, False]
 
 
+@pytest.mark.slow
 def test_the_document_is_json_with_every_finding(versions: Project) -> None:
     document = json.loads(json.dumps(check("old", "new", directory=versions.root).document()))
     assert (document["breaking"], document["safe"], document["services"]) == (1, 2, 2)
@@ -105,6 +109,7 @@ def test_a_schema_file_stands_for_the_code_it_was_made_from(versions: Project) -
     assert check("one.json", "list.json", directory=versions.root).findings == ()
 
 
+@pytest.mark.slow
 def test_a_change_inside_a_message_names_the_message(versions: Project) -> None:
     head_and_order = (versions.root / "old/contract.py").read_text()
     versions.module("new/contract.py", head_and_order.replace("    id: int", "    id: str"), head="")

@@ -121,7 +121,7 @@ def test_a_heartbeat_after_an_outage_clears_all(make: Make) -> None:
     assert detector.deadline() > 1e6
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("make", ALL)
 @given(intervals=INTERVALS, data=st.data())
 def test_a_heartbeat_told_again_or_late_is_no_news(

@@ -196,5 +196,5 @@ class Walk(RuleBasedStateMachine):
             assert modelled.outlier.ejected(longest) == frozenset()
 
 
-TestWalk: Any = Walk.TestCase
+TestWalk: Any = pytest.mark.slow(Walk.TestCase)
 TestWalk.settings = settings(max_examples=150, stateful_step_count=40)

@@ -129,6 +129,7 @@ def test_a_regular_node_is_never_suspected_by_the_defaults_when_its_loop_stalls_
     assert detector.suspicion(900.0 + 6.7) >= 1.0
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.floats(0.001, 5.0), min_size=1, max_size=300),
     st.integers(2, 40),

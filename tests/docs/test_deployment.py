@@ -31,6 +31,7 @@ def test_the_dockerfile_is_one_that_hadolint_has_nothing_to_say_about(tmp_path: 
     check(Path(sys.executable).with_name("hadolint"), path)
 
 
+@pytest.mark.slow
 def test_the_manifest_fits_the_schema_of_kubernetes(tmp_path: Path) -> None:
     path = tmp_path / "greeter.yaml"
     path.write_text(FILES["greeter.yaml"])

@@ -77,6 +77,7 @@ async def test_no_server_process_is_left_when_the_demo_is_cancelled_even_if_one_
         await stopped[0].check()
 
 
+@pytest.mark.slow
 async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting: SharedOptions) -> None:
     async with running({"a": 100}, setting) as (server,):
         await start_all([server])
@@ -106,6 +107,7 @@ async def test_a_server_that_is_killed_and_started_again_is_found_through_the_re
         assert (await stub.status()).pid == server.pid != first
 
 
+@pytest.mark.slow
 async def test_a_server_ends_with_the_process_that_holds_its_stdin(setting: SharedOptions) -> None:
     command = [sys.executable, "-m", "examples.search.server", "--registry", setting.registry, "--files", "1"]
     server = await asyncio.create_subprocess_exec(
@@ -134,6 +136,7 @@ def is_alive(pid: int) -> bool:
 # the registry
 
 
+@pytest.mark.slow
 async def test_where_multicast_does_not_work_the_demo_says_so_and_starts_a_registry_of_rpcfws_own(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -269,6 +272,7 @@ async def test_the_demo_loses_no_call_and_prints_its_tables() -> None:
     assert power_of_two["d"] < 15, said
 
 
+@pytest.mark.slow
 async def test_the_demo_ends_with_its_servers_when_it_is_told_to() -> None:
     demo = await start(sys.executable, "-m", "examples.search.demo", "--files", "100")
     assert demo.stdout is not None

@@ -84,6 +84,7 @@ def ranges(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 # ------------------------------------------------------------------------------------------------ the contract
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
 async def test_contract(check: Check[Store], place: ServerPlace) -> None:
     await check(place)

@@ -50,6 +50,7 @@ def command(*words: str | bytes) -> bytes:
     return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
 async def test_contract(check: Check[Store], place: ServerPlace) -> None:
     await check(place)
@@ -58,6 +59,7 @@ async def test_contract(check: Check[Store], place: ServerPlace) -> None:
 # ------------------------------------------------------------------------------------------------ leases
 
 
+@pytest.mark.slow
 async def test_a_killed_process_is_forgotten_when_its_lease_ends(
     place: ServerPlace, redis: Redis, prefix: str
 ) -> None:

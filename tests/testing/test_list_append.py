@@ -359,6 +359,7 @@ def store_history(rng: random.Random, count: int, keys: int) -> list[Operation]:
     return history.operations
 
 
+@pytest.mark.slow
 def test_a_fractured_read_among_2000_transactions_is_found_and_shown_by_itself() -> None:
     seed = 5
     print(f"seed {seed}")

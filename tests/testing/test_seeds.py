@@ -198,6 +198,7 @@ def test_a_sweep_gives_for_each_seed_what_playing_it_alone_gives(target: Target)
         assert outcomes[seed] == play(find(target("passes")), seed).outcome()
 
 
+@pytest.mark.slow
 def test_failing_seeds_are_told_and_what_scenarios_print_is_not(
     target: Target, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -225,6 +226,7 @@ def test_a_process_is_replaced_before_much_can_pile_up_in_it(
     assert len({outcome.first_line for outcome in outcomes}) == 3
 
 
+@pytest.mark.slow
 def test_leaving_a_sweep_early_ends_its_processes(target: Target) -> None:
     sweep = Sweep(target("passes"), range(1_000_000), jobs=2)
     outcomes = iter(sweep)
@@ -254,6 +256,7 @@ def test_a_sweep_without_a_scenario_or_a_process_is_refused(target: Target) -> N
         Sweep(target("passes"), range(3), jobs=0)
 
 
+@pytest.mark.slow
 def test_a_script_that_starts_a_sweep_needs_no_guard(target: Target, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(
@@ -290,6 +293,7 @@ def test_a_run_that_depends_on_the_ones_before_is_told(target: Target) -> None:
         check_same(target("counts"), 0, 1)
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_leaves_nothing_to_compare(target: Target) -> None:
     with pytest.raises(Different, match=r"seed 3 of .* leaves nothing to compare: .* exit code 7"):
         check_same(target("dies_once"), 3)

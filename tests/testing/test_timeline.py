@@ -231,6 +231,7 @@ def test_equal_traces_give_equal_pages_and_texts() -> None:
     assert as_text(eventful()) == as_text(eventful())
 
 
+@pytest.mark.slow
 def test_thousands_of_events_make_a_page_of_bounded_size() -> None:
     trace = new_trace(keep=20_000)
     for number in range(10_000):

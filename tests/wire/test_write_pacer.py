@@ -42,7 +42,7 @@ def test_calls_are_joined_where_that_brings_replies_sooner() -> None:
     assert machine.run(FIRST_PAUSE // 2) == 1
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("joined_s", [80e-6, 40e-6, 39e-6])
 def test_calls_leave_early_where_joining_them_gains_nothing(joined_s: float) -> None:
     machine = Machine(early_s=40e-6, joined_s=joined_s)

@@ -13,6 +13,7 @@ def test_a_cluster_under_faults_stays_correct_and_recovers(seed):
     assert len(play(seed).history) >= 2  # few where a voter is missing from the start
 
 
+@pytest.mark.slow
 def test_any_order_of_events_is_safe():
     for seed in range(20):
         assert Shuffle(seed).play().invariants.leaders
