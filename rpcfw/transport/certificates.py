@@ -18,6 +18,7 @@ from typing import Any, Literal
 from rpcfw.endpoint import Endpoint
 from rpcfw.transport.link import Link
 from rpcfw.transport.pem import pem_problem
+from rpcfw.transport.tls_objects import AlertingHandshake, TlsObject
 from rpcfw.transport.x509 import invalid_now
 
 _log = logging.getLogger("rpcfw.transport")
@@ -160,7 +161,7 @@ class FollowingContext(ssl.SSLContext):
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Begin a handshake with the current files."""
         handshake = self.follow().wrap_bio(*args, **kwargs)
-        if isinstance(handshake, _AlertingHandshake):
+        if isinstance(handshake, AlertingHandshake):
             handshake.outgoing = args[1] if len(args) > 1 else kwargs["outgoing"]
         return handshake
 
@@ -197,43 +198,10 @@ class FollowingContext(ssl.SSLContext):
             _load_roots(context, config.ca)
         elif not server:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)
+        context.sslobject_class = AlertingHandshake if server else TlsObject
         if server:
-            context.sslobject_class = _AlertingHandshake
             context.verify_mode = ssl.CERT_REQUIRED if config.require_client_certificate else ssl.CERT_NONE
         return context
-
-
-class _AlertingHandshake(ssl.SSLObject):
-    """A server's side of a handshake that sends the client the reason of a failure.
-
-    The loops close at once after a failure, before the alert is sent, so a client with a refused certificate would only
-    see a closed connection. Therefore the first failure asks for more input, which makes the loop send the alert. Then
-    the client closes, or the handshake times out. For a peer that does not speak TLS, OpenSSL makes no alert; it gets
-    the one for a wrong version, or it would wait.
-    """
-
-    outgoing: ssl.MemoryBIO | None = None
-    """The data that the handshake sends to the peer."""
-    _failure: ssl.SSLError | None = None
-
-    def do_handshake(self) -> None:
-        """Continue the handshake."""
-        if self._failure is not None:
-            raise self._failure
-        try:
-            super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ssl.SSLSyscallError):
-            raise
-        except ssl.SSLError as error:
-            self._failure = error
-            if self.outgoing is not None and not self.outgoing.pending:
-                self.outgoing.write(_WRONG_VERSION)
-            _log.info("a TLS handshake failed: %s", error)
-            raise ssl.SSLWantReadError(ssl.SSL_ERROR_WANT_READ, "the alert goes out first") from error
-
-
-_WRONG_VERSION = b"\x15\x03\x01\x00\x02\x02\x46"
-"""A TLS record with the fatal alert protocol_version (RFC 8446, section 6)."""
 
 
 def peer_subject(link: Link) -> str:

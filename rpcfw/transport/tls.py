@@ -108,7 +108,7 @@ class TlsTransport:
         if verify_code not in _UNTRUSTED:
             return None
         if self._config is not None:
-            return "give the root certificate that signed it with TlsConfig(ca=...)"
+            return "give the root certificate that signed it with TlsConfig(ca=...), or --ca of a command"
         return (
             "give the root certificate that signed it with ca= in its URL; if the address comes from a registry, "
             'with --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or SSL_CERT_FILE of the environment'

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import datetime
 import logging
@@ -491,3 +492,31 @@ def test_a_peer_is_named_with_the_uris_of_its_certificate():
     assert peer_subject(Shown("URI")) == "URI:spiffe://shop/a\\,b"
     assert peer_subject(Shown("CN")) == "CN=ada"
     assert peer_subject(Shown()) == "DNS:ada.shop"
+
+
+@pytest.mark.parametrize("side", ["server", "client"])
+def test_an_alert_while_a_connection_is_closed_does_not_end_another(server: TlsConfig, side: str) -> None:
+    contexts = FollowingContext(server, "server"), FollowingContext(trusting(server), "client")
+
+    def connection() -> tuple[ssl.SSLObject, ssl.SSLObject, ssl.MemoryBIO]:
+        """This side, its peer, and what goes there."""
+        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        serving = contexts[0].wrap_bio(up, down, server_side=True)
+        calling = contexts[1].wrap_bio(down, up, server_hostname="localhost")
+        for end in (calling, serving) * 2:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        with pytest.raises(ssl.SSLWantReadError):
+            calling.read(1)  # the server's tickets
+        return (serving, calling, down) if side == "server" else (calling, serving, up)
+
+    (closing, peer, sent), (other, _, _) = connection(), connection()
+    with pytest.raises(ssl.SSLWantReadError):
+        closing.unwrap()
+    sent.write(sent.read()[:-8] + bytes(8))
+    with pytest.raises(ssl.SSLError, match="BAD_RECORD_MAC"):
+        peer.read(1)
+    with contextlib.suppress(ssl.SSLError):
+        closing.unwrap()
+    with pytest.raises(ssl.SSLWantReadError):
+        other.read(1)
