@@ -121,7 +121,7 @@ class StatusClients:
                 served = {name: version for name, (version, _) in hello.services.items()} if hello else {}
                 return ServerState(connection.session.peer_load, served)
         except TimeoutError:
-            return ServerState(reason=f"no answer within {self._timeout_s:g} s")
+            return ServerState(reason=f"no answer within {self._timeout_s:g} s (--timeout)")
         except RpcError as error:
             return ServerState(reason=error.message)
         except (ConnectionError, ValueError) as error:

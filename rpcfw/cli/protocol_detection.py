@@ -6,9 +6,9 @@ Each protocol is tried on a connection of its own, and recognised by the first b
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 import ssl
+from typing import Any
 
 from rpcfw.endpoint import Endpoint
 
@@ -20,6 +20,7 @@ _POSTGRES = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"
 """SSLRequest. Every version of PostgreSQL answers it with one letter ("Message Formats" in its manual)."""
 _RPCFW = b"does not speak rpcfw"
 """Part of what an rpcfw server answers to HTTP."""
+_TLS_ALERT = b"\x15\x03"
 _BEGINNINGS = (
     (b"SSH-", "SSH"),
     (b"-ERR ", "Redis"),
@@ -35,6 +36,17 @@ _KNOWN = {"MySQL's protocol", "HTTP/2, as gRPC does", *(name for _, name in _BEG
 _MYSQL = re.compile(rb"...\x00(\x0a[0-9]|\xff)", re.DOTALL)
 _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
 """The first frame of HTTP/2, SETTINGS (RFC 9113, section 3.4)."""
+
+
+async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
+    """`detect_protocol` beside an attempt to connect. Empty as soon as that succeeds: the server was only slow."""
+    detecting = asyncio.ensure_future(detect_protocol(endpoint))
+    try:
+        await asyncio.wait([connecting, detecting], return_when=asyncio.FIRST_COMPLETED)
+        return "" if connecting.done() and connecting.exception() is None else await detecting
+    finally:
+        detecting.cancel()
+        await asyncio.wait([detecting])
 
 
 async def detect_protocol(endpoint: Endpoint) -> str:
@@ -58,9 +70,13 @@ async def detect_protocol(endpoint: Endpoint) -> str:
             return "" if has_tls else f"it is an rpcfw server with TLS: write tls{endpoint.address[3:]}"
         if postgres in (b"S", b"N"):
             return _told("PostgreSQL")
-        if secretly is not None:
-            inner = _protocol(secretly)
-            return _told(f"{inner} over TLS" if inner else "TLS")
+        if secretly:
+            return _told(f"{_protocol(secretly)} over TLS")
+        if secretly is not None or (plainly or b"").startswith(_TLS_ALERT):
+            # TLS and nothing inside: an rpcfw server is like that if it is slow, or asks for a certificate.
+            if endpoint.scheme == "tcp":
+                return f"it speaks TLS: if it is an rpcfw server, write tls{endpoint.address[3:]}"
+            return "" if has_tls else _told("TLS")
         return _told(_protocol(plainly)) if plainly else ""
     finally:
         for one in asking:
@@ -105,9 +121,12 @@ async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> byt
                 )
             reader, writer = await opening
             connected = True
-            with contextlib.closing(writer):
+            try:
                 writer.write(words)
                 return await reader.read(_MAX_BYTES)
+            finally:
+                # An orderly end of TLS may read an alert, which OpenSSL then reports for the next connection it serves.
+                writer.transport.abort()
     except ssl.SSLError as error:
         # An alert comes from TLS too: the server wants a certificate, or another version of TLS.
         return (

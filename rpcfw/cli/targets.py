@@ -14,7 +14,7 @@ from typing import Any, Self
 import rpcfw
 from rpcfw.cli.access import Access
 from rpcfw.cli.output import CommandError, Exit, say, suggestion
-from rpcfw.cli.protocol_detection import detect_protocol
+from rpcfw.cli.protocol_detection import other_protocol
 from rpcfw.client import DEFAULT_TIMEOUT_S
 from rpcfw.connection.channel import Channel
 from rpcfw.endpoint import SCHEMES, Endpoint, plain_url
@@ -185,7 +185,7 @@ class TargetServers:
             if isinstance(problem, RpcError) and isinstance(problem.__cause__, _NOBODY_THERE):
                 problem.message += "" if self._is_named else "; name a server with -e URL"
             elif problem is not None or not connecting.done():
-                if told := await detect_protocol(channel.endpoint):
+                if told := await other_protocol(channel.endpoint, connecting):
                     message = f"no connection to {channel.endpoint.address}: {told}"
                     raise RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
                 await asyncio.wait([connecting], timeout=_SILENT_S)
@@ -193,7 +193,7 @@ class TargetServers:
                 connecting.result()
             elif self._tells:
                 say(
-                    f"{channel.endpoint.address} does not answer yet: it is busy, or no rpcfw server; waiting"
+                    f"{channel.endpoint.address} does not answer yet: it is busy, far away, or no rpcfw server; waiting"
                 )
         finally:
             connecting.cancel()

@@ -14,14 +14,18 @@ import trustme
 import rpcfw
 from rpcfw.cli import protocol_detection, targets
 from rpcfw.cli.access import Access
+from rpcfw.cli.protocol_detection import detect_protocol
 from rpcfw.cli.targets import TargetServers
+from rpcfw.connection.channel import Channel
 
 HTTP = b"HTTP/1.1 400 Bad Request\r\nServer: nginx\r\n\r\n"
 
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Check servers at once, and give them time to answer on a busy machine."""
     monkeypatch.setattr(targets, "_SILENT_S", 0.02)
+    monkeypatch.setattr(protocol_detection, "PATIENCE_S", 2.0)
 
 
 @contextlib.asynccontextmanager
@@ -97,6 +101,101 @@ async def test_tls_in_place_of_none_is_told_and_the_other_way_round(tmp_path: Pa
         assert (await problem_at(as_tcp)).endswith(f"it is an rpcfw server with TLS: write {secret}")
 
 
+@pytest.fixture
+def mutual(tmp_path: Path) -> str:
+    """The options of a URL for a certificate that both sides have, and ask for."""
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own.pem")
+    return f"cert={tmp_path}/own.pem&ca={tmp_path}/ca.pem"
+
+
+async def test_a_slow_server_that_asks_for_certificates_is_waited_for(
+    mutual: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked, connected = asyncio.Event(), Channel.connected
+
+    async def check(endpoint: rpcfw.Endpoint) -> str:
+        told = await detect_protocol(endpoint)
+        checked.set()
+        return told
+
+    async def slowly(channel: Channel) -> object:
+        await checked.wait()
+        return await connected(channel)
+
+    monkeypatch.setattr(protocol_detection, "detect_protocol", check)
+    monkeypatch.setattr(Channel, "connected", slowly)
+    async with (
+        rpcfw.serve(Shop(), listen=f"tls://127.0.0.1:0?{mutual}&verify_client=1") as server,
+        TargetServers(Access(f"{server.endpoint.address}?{mutual}")) as servers,
+    ):
+        assert [info.name for info in await servers.infos()] == ["shop.Orders"]
+
+
+async def test_a_server_that_asks_for_certificates_is_not_taken_for_another_protocol(mutual: str) -> None:
+    async with rpcfw.serve(Shop(), listen=f"tls://127.0.0.1:0?{mutual}&verify_client=1") as server:
+        address = server.endpoint.address
+        without = await problem_at(f"{address}?{mutual.partition('&')[2]}")
+        assert "cert" in without
+        assert "not rpcfw" not in without
+        told = await problem_at(address.replace("tls", "tcp"))
+        assert told.endswith(f"it speaks TLS: if it is an rpcfw server, write {address}")
+
+
+async def test_the_alert_for_a_check_that_was_given_up_does_not_hit_another_connection(mutual: str) -> None:
+    greeted, given_up, over = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        back, there = await asyncio.open_connection("127.0.0.1", server.endpoint.port)
+        with contextlib.closing(writer), contextlib.closing(there), contextlib.suppress(OSError):
+            there.write(await reader.read(65536))
+            writer.write(await back.read(65536))
+            there.write(await reader.read(65536))
+            alert = await back.read(65536)
+            greeted.set()
+            await given_up.wait()
+            writer.write(alert)
+            await reader.read()
+        over.set()
+
+    async with (
+        rpcfw.serve(Shop(), listen=f"tls://127.0.0.1:0?{mutual}&verify_client=1") as server,
+        await asyncio.start_server(relay, "127.0.0.1", 0) as slow,
+        rpcfw.connect(f"{server.endpoint.address}?{mutual}", retry=None) as other,
+    ):
+        assert await other.stub(Shop).get() == 1
+        endpoint = rpcfw.Endpoint.parse(f"tls://127.0.0.1:{slow.sockets[0].getsockname()[1]}")
+        checking = asyncio.create_task(protocol_detection._answer(endpoint, b"hello", tls=True))
+        await greeted.wait()
+        checking.cancel()
+        await asyncio.wait([checking])
+        given_up.set()
+        await over.wait()
+        assert await other.stub(Shop).get() == 1
+
+
+async def test_a_connection_counts_for_more_than_what_a_check_finds(monkeypatch: pytest.MonkeyPatch) -> None:
+    checking, connected = asyncio.Event(), Channel.connected
+
+    async def check(endpoint: rpcfw.Endpoint) -> str:
+        checking.set()
+        await asyncio.get_running_loop().create_future()
+        return "never said"
+
+    async def slowly(channel: Channel) -> object:
+        await checking.wait()
+        return await connected(channel)
+
+    monkeypatch.setattr(protocol_detection, "detect_protocol", check)
+    monkeypatch.setattr(Channel, "connected", slowly)
+    async with (
+        rpcfw.serve(Shop(), listen="tcp://127.0.0.1:0") as server,
+        TargetServers(Access(server.endpoint.address)) as servers,
+    ):
+        assert [info.name for info in await servers.infos()] == ["shop.Orders"]
+
+
 async def test_a_silent_server_is_told_soon_and_waited_for(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,7 +203,7 @@ async def test_a_silent_server_is_told_soon_and_waited_for(
     async with answering() as where:
         async with TargetServers(Access(f"tcp://{where}")):
             assert capsys.readouterr().err == (
-                f"tcp://{where} does not answer yet: it is busy, or no rpcfw server; waiting\n"
+                f"tcp://{where} does not answer yet: it is busy, far away, or no rpcfw server; waiting\n"
             )
         async with TargetServers(Access(f"tcp://{where}"), tells=False):
             assert capsys.readouterr().err == ""
