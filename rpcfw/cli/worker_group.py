@@ -34,8 +34,7 @@ class WorkerGroup:
         instance: identifies this run of the supervisor. Each worker has an identifier of its own, too.
         specs: the services, known once a worker serves.
         endpoints: where the workers listen; empty until one does.
-        health: a service is healthy if it is healthy at one of the workers.
-        hanging: the numbers of the workers whose event loop does not run.
+        health: a service is healthy if it is healthy at one of the workers that do not hang.
     """
 
     def __init__(self, endpoints: Sequence[str] = ()) -> None:
@@ -43,7 +42,7 @@ class WorkerGroup:
         self.specs: list[OfferedService] = []
         self.endpoints: tuple[Endpoint, ...] = ()
         self.health = Health(())
-        self.hanging: set[int] = set()
+        self._hanging: set[int] = set()
         self._endpoints: tuple[Endpoint, ...] = ()
         self.listen_at(endpoints)
         self._statuses: dict[int, WorkerStatus] = {}
@@ -51,8 +50,8 @@ class WorkerGroup:
 
     @property
     def is_serving(self) -> bool:
-        """Whether any worker accepts calls."""
-        return bool(self._statuses.keys() - self.hanging)
+        """Whether any worker accepts calls, or will when it does not hang any more."""
+        return bool(self._statuses)
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
         """Set the endpoints where the workers will listen."""
@@ -70,7 +69,12 @@ class WorkerGroup:
     def remove(self, number: int) -> None:
         """Remove a worker that has stopped serving."""
         self._statuses.pop(number, None)
-        self.hanging.discard(number)
+        self._hanging.discard(number)
+        self._update_health()
+
+    def set_hanging(self, number: int, hangs: bool) -> None:
+        """Record whether the event loop of a worker stands still."""
+        self._hanging = self._hanging | {number} if hangs else self._hanging - {number}
         self._update_health()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
@@ -92,6 +96,7 @@ class WorkerGroup:
                 logger.warning("before the drain: %s", outcome)
 
     def _update_health(self) -> None:
+        running = [status for number, status in self._statuses.items() if number not in self._hanging]
         for name in self.health.services():
-            well = any(name not in status.unhealthy for status in self._statuses.values())
+            well = any(name not in status.unhealthy for status in running)
             self.health.set(name, Status.SERVING if well else Status.NOT_SERVING)

@@ -256,7 +256,7 @@ class Supervisor:
 
     async def _follow_status(self, worker: WorkerProcess) -> None:
         """Record each status that a worker reports, and say when it hangs."""
-        loop, missed = asyncio.get_running_loop(), 0
+        loop, missed, hangs = asyncio.get_running_loop(), 0, False
         reading = loop.create_task(worker.line())
         try:
             while True:
@@ -265,7 +265,8 @@ class Supervisor:
                     missed += 1
                     # with --reload it may stand in a debugger
                     if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
-                        self._group.hanging.add(worker.number)
+                        hangs = True
+                        self._group.set_hanging(worker.number, hangs)
                         say(
                             f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and the system still gives it "
                             "connections; if it does not go on, end it with kill -9, and a new one starts"
@@ -274,8 +275,9 @@ class Supervisor:
                 if (line := reading.result()) is None:
                     return
                 reading, missed = loop.create_task(worker.line()), 0
-                if worker.number in self._group.hanging:
-                    self._group.hanging.remove(worker.number)
+                if hangs:
+                    hangs = False
+                    self._group.set_hanging(worker.number, hangs)
                     say(f"{worker} goes on")
                 if line:
                     self._group.update(worker.number, WorkerStatus.from_line(line))

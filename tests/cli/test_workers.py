@@ -21,6 +21,7 @@ from rpcfw.cli.run import RunOptions
 from rpcfw.cli.worker_messages import Order, WorkerStatus
 from rpcfw.cli.worker_process import WorkerProcess
 from rpcfw.cli.workers import MAX_FAILED_STARTS, Supervisor
+from rpcfw.probes import Check, Probes
 from tests.cli.conftest import GUARDED, OPENING, TIMEOUT_S, Rpcfw, Running, Start
 
 FREE_PORT = ("--listen", "tcp://127.0.0.1:0")
@@ -125,14 +126,15 @@ async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
     monkeypatch.setattr(WorkerProcess, "start", begin)
     supervisor = Supervisor(RunOptions("shop.py"), 1, RegistrationOptions(), contextlib.ExitStack())
     running = asyncio.create_task(supervisor.run(types.SimpleNamespace(take_over=lambda: None)))
+    probes = Probes(supervisor._group)
     for silent_s, hangs in (9.5, False), (9.5, False), (10.5, True):
         await asyncio.sleep(silent_s)
         assert ("has hung for 10 s" in capsys.readouterr().err) is hangs
-        assert supervisor._group.is_serving is not hangs
+        assert (Check("service Shop", "") not in probes.ready()) is hangs
         lines.put_nowait(b"")
     await asyncio.sleep(0.5)
     assert "goes on" in capsys.readouterr().err
-    assert supervisor._group.is_serving
+    assert Check("service Shop", "") in probes.ready()
     running.cancel()
     await asyncio.wait([running])
 
