@@ -10,10 +10,11 @@ import dataclasses
 import inspect
 import json
 from collections.abc import Callable, Iterable, Sequence
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, ClassVar, TypeVar, dataclass_transform
 
 from rpcfw.errors import InterfaceError
+from rpcfw.interface.marked_defs import remember, remembered
 from rpcfw.interface.wrappers import wrapped_by
 
 SERVICE_ATTRIBUTE = "__rpcfw_service__"
@@ -73,6 +74,8 @@ class Marker:
             raise InterfaceError(
                 f"{self!r} stands above {marked!r}; put it above a method or a class"
             ) from None
+        if not isinstance(target, type):
+            remember(self, target)
         return marked
 
     def described(self) -> dict[str, Any]:
@@ -131,11 +134,19 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         markers: those that the method has.
     """
     cls = type(implementation)
-    owner = next((each for each in cls.__mro__ if vars(each).get(attribute) is function), None)
-    if owner is not None and _layers(owner, attribute):
-        return
-    for layers in wrapped_by(function, not_through=implementation):
-        for marker in _own(layers[-1]):
+    written = {each: vars(each)[attribute] for each in cls.__mro__ if attribute in vars(each)}
+    assigned = [each for owner, each in written.items() if not _layers(owner, attribute)]
+    if not any(function is each for each in written.values()):
+        assigned.append(function)
+    for each in assigned:
+        found = [
+            marker for *_, layer in wrapped_by(each, not_through=implementation) for marker in _own(layer)
+        ]
+        if (
+            type(each) is MethodType and each.__self__ is not implementation
+        ):  # its own class may have the rule
+            found += markers_of(getattr(each, "__name__", ""), type(each.__self__))
+        for marker in found:
             if marker.middleware and marker not in markers:
                 raise InterfaceError(
                     f"{cls.__qualname__}.{attribute} is made from a function with {marker!r}, which does not apply to "
@@ -164,7 +175,10 @@ def _own(marked: Any) -> tuple[Marker, ...]:
 def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
     """The markers of a method, also below decorators without `functools.wraps`: a lost rule would let everybody in."""
     found = _own(vars(cls)[attribute])
-    for layer in _layers(cls, attribute):
+    layers = _layers(cls, attribute)
+    if not layers:
+        return found + tuple(marker for marker in remembered(cls, attribute) if marker not in found)
+    for layer in layers:
         found += tuple(marker for marker in _own(layer) if not any(marker is known for known in found))
     return found
 

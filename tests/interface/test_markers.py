@@ -3,7 +3,7 @@
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 from unittest import mock
 
 import pytest
@@ -313,7 +313,31 @@ def in_a_global(function):
     return run
 
 
-@pytest.mark.parametrize("decorator", [staticmethod, classmethod, in_a_helper, in_a_global])
+class Kept:
+    functions: ClassVar[list[Any]] = []
+
+
+def in_a_class(function):
+    Kept.functions.append(function)
+
+    async def run(*args):
+        return await Kept.functions[-1](*args)
+
+    return run
+
+
+def behind_a_large_cache(function):
+    cache, inner = {number: [number] for number in range(6000)}, without_wraps(without_wraps(function))
+
+    async def run(*args):
+        return cache.get(-1) or await inner(*args)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "decorator", [staticmethod, classmethod, in_a_helper, in_a_global, in_a_class, behind_a_large_cache]
+)
 async def test_a_rule_holds_wherever_a_decorator_keeps_the_method(rpcfw_memory, decorator):
     class Shop(Orders):
         async def place(self, sku: str) -> int:
@@ -352,7 +376,23 @@ class Bound(Counting):
         self.count = self._count
 
 
-@pytest.mark.parametrize("cls", [Wrapped, Partial, Bound])
+class Overriding(Wrapped):
+    async def count(self) -> int:
+        return await super().count()
+
+
+@requires("admin")
+class Books:
+    async def count(self) -> int:
+        return 1
+
+
+class Delegating(Counting):
+    def __init__(self):
+        self.count = Books().count
+
+
+@pytest.mark.parametrize("cls", [Wrapped, Partial, Bound, Overriding, Delegating])
 def test_a_server_refuses_an_assigned_method_that_would_lose_a_rule(cls):
     with pytest.raises(
         rpcfw.InterfaceError, match=r"count is made from a function with @requires\('admin'\)"
@@ -397,14 +437,40 @@ async def test_a_mock_of_a_declared_method_has_its_rule(rpcfw_memory):
     assert await refuses_eve(rpcfw_memory, Shop())
 
 
-async def test_the_rule_of_an_implementation_is_back_when_its_mock_has_ended(rpcfw_memory):
+async def test_a_hidden_method_does_not_get_the_rule_of_another_that_is_made_from_it(rpcfw_memory):
+    class Shop(Counting):
+        @requires("admin")
+        async def count(self) -> int:
+            return 1
+
+    public(without_wraps(Shop.count))
+    with mock.patch.object(Shop, "count", return_value=5):
+        assert await refuses_eve(rpcfw_memory, Shop())
+
+
+def test_a_hidden_rule_is_not_guessed_where_classes_of_one_name_have_different_ones():
+    def shop_for(role):
+        class Shop(Counting):
+            @in_a_class
+            @requires(role)
+            async def count(self) -> int:
+                return 1
+
+        return Shop
+
+    for_admins, _ = shop_for("admin"), shop_for("clerk")
+    with pytest.raises(rpcfw.InterfaceError, match=r"the markers of .*Shop\.count are not known"):
+        rpcfw.serve(for_admins(), middleware=[Login(lambda call: Principal("eve"))])
+
+
+async def test_the_rule_of_an_implementation_holds_during_its_mock_and_after_it(rpcfw_memory):
     class Shop(Counting):
         @requires("admin")
         async def count(self) -> int:
             return 1
 
     with mock.patch.object(Shop, "count", return_value=5):
-        await refuses_eve(rpcfw_memory, Shop())
+        assert await refuses_eve(rpcfw_memory, Shop())
     assert await refuses_eve(rpcfw_memory, Shop())
 
 
