@@ -13,10 +13,11 @@ from typing import Any
 from rpcfw.argument_checks import check_number
 
 
-def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize) -> None:
+def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none: Any) -> None:
     """Check the fields that `cls` declares as int or float, and give each value its declared type.
 
     A count may be written as 1e9, or as `math.inf` for `most`. A time may be None, for never.
+    `for_none` names the fields in which None stands for another value.
 
     Raises:
         TypeError: a value is not a number.
@@ -25,7 +26,9 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize) -> None:
     for field in dataclasses.fields(cls):
         if field.type in ("int", "float", "float | None") and field.repr:  # an older name is not shown
             value = getattr(options, field.name)
-            if value is None and field.type != "int":
+            if value is None and field.name in for_none:
+                value = for_none[field.name]
+            elif value is None and field.type != "int":
                 value = math.inf if field.type == "float" else None
             else:
                 value = _checked(field.name, value, most if field.type == "int" else None)

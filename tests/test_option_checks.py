@@ -18,6 +18,7 @@ from rpcfw import ConnectionLimits, ConnectionOptions, Limits
         (ConnectionOptions, {"keepalive_s": "60"}, "keepalive_s='60' is text"),
         (Limits, {"max_running": None}, "max_running=None is not a number"),
         (Limits, {"threads": -1}, "threads=-1 must be 0 or more"),
+        (ConnectionOptions, {"pool_size": 0}, "pool_size=0 must be 1 or more"),
         (Limits, {"stall_s": math.nan}, "stall_s=nan must be 0 or more"),
         (ConnectionLimits, {"max_streams": "5"}, "max_streams='5' is text"),
         (ConnectionLimits, {"max_frame_bytes": 100}, "max_frame_bytes=100 is not a size from 16,384"),
@@ -45,3 +46,16 @@ async def test_counts_may_be_floats_or_endless_and_times_none():
         rpcfw.connect(server.endpoint, options=ConnectionOptions(pool_size=2.0, **never)) as client,
     ):
         assert await client.stub(Scale).weigh(bytes(20_000_000)) == 20_000_000
+
+
+@rpcfw.service("tests.Mill")
+class Mill:
+    def grind(self) -> int:
+        return 1
+
+
+async def test_none_leaves_pools_to_their_executors_and_puts_no_limit_on_connections_and_pings():
+    limits = Limits(threads=None, processes=None, max_connections=None, min_ping_interval_s=None)
+    assert limits.min_ping_interval_s == 0
+    async with rpcfw.serve(Mill(), limits=limits) as server, rpcfw.connect(server.endpoint) as client:
+        assert await client.stub(Mill).grind() == 1

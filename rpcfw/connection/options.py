@@ -54,4 +54,6 @@ class ConnectionOptions:
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
         check_numbers(self, ConnectionOptions)
+        if not self.pool_size:
+            raise ValueError("pool_size=0 must be 1 or more")
         check_instance(self.settings, "settings", ConnectionLimits, "ConnectionLimits(...)")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 
 from rpcfw.argument_aliases import alias_field, resolve_aliases
 from rpcfw.argument_checks import check_instance
@@ -56,5 +57,8 @@ class Limits:
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
-        check_numbers(self, Limits)
+        # None leaves the size of a pool to its executor.
+        check_numbers(
+            self, Limits, max_connections=sys.maxsize, min_ping_interval_s=0.0, threads=None, processes=None
+        )
         check_instance(self.connection, "connection", ConnectionLimits, "ConnectionLimits(...)")
