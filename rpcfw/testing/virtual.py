@@ -34,6 +34,8 @@ _BUSY_TURNS, _BUSY_S = 1_000, 0.001
 """After this number of such turns, this time passes, in case the code waits for time to pass."""
 _COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
 """Numbers of turns between garbage collections, with the generation; see `steady_garbage`."""
+_FROZEN_BY_PYTHON = 1_000
+"""Python 3.12 counts some hundred immortal objects as frozen. More means that the program has frozen its own."""
 
 
 class DeadlockError(RuntimeError):
@@ -52,7 +54,7 @@ def steady_garbage() -> Iterator[None]:
     should keep this context open.
     """
     enabled = gc.isenabled()
-    frozen = enabled and not gc.get_freeze_count()
+    frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
     gc.disable()
     if frozen:
         gc.freeze()

@@ -345,6 +345,18 @@ def test_cleaning_up_that_never_ends_is_told() -> None:
     gc.collect()  # what asyncio logs of the task that is left belongs to this test
 
 
+@pytest.mark.parametrize("immortal", [0, 375], ids=["as on 3.11", "as on 3.12"])
+def test_collections_in_a_run_pass_over_older_objects(immortal: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "get_freeze_count", lambda: immortal)
+    older: list[object] = []
+
+    async def is_looked_at() -> bool:
+        return any(each is older for each in gc.get_objects())
+
+    assert not run(is_looked_at)
+    assert any(each is older for each in gc.get_objects())
+
+
 # ---------------------------------------------------------------------------------------------- hangs
 
 
