@@ -26,7 +26,7 @@ FOR_SHOP := $(if $(wildcard .venv/.ready),$(READY),.venv/.for-shop)
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
-.PHONY: help demo shop test test-slow servers check fuzz fuzz-core sim sim-cluster sim-consensus sim-paxos sim-replication sim-transactions faults-cluster faults-registries faults-transactions bench test-all-pythons pythons build clean
+.PHONY: help demo shop test test-slow test-stalled servers check fuzz fuzz-core sim sim-cluster sim-consensus sim-paxos sim-replication sim-transactions faults-cluster faults-registries faults-transactions bench test-all-pythons pythons build clean
 .PHONY: check-style check-format check-mypy check-pyright check-layers check-generated
 
 help: ## list these targets
@@ -92,6 +92,10 @@ test: $(READY) servers ## the test suite, in TESTERS=2 processes (ARGS='-k break
 test-slow: $(READY) servers ## the tests that `make test` leaves out: long simulations, further seeds, floods, whole demos
 	@$(BIN)/python $(BYTECODE)
 	@$(BIN)/python -m pytest -m slow $(PARALLEL) $(ARGS)
+
+test-stalled: $(READY) servers ## all tests, while their processes are paused at random, as on a busy host
+	@$(BIN)/python $(BYTECODE)
+	@$(BIN)/python tests/stalls.py -- $(BIN)/python -m pytest -m 'slow or not slow' -n 4 --dist worksteal $(ARGS)
 
 servers: ## etcd, redis, dnsmasq, prometheus, PostgreSQL and MariaDB for the tests, which start them
 	@.ci/servers.sh
