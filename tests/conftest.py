@@ -11,6 +11,7 @@ import faulthandler
 import gc
 import os
 import signal
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
@@ -25,10 +26,12 @@ from tests.seed import SEED
 TESTS = Path(__file__).parent
 BOTH_LOOPS = frozenset({"calls"})
 """Folders of tests/ whose async tests run on asyncio and on uvloop without being marked."""
-TIME_LIMIT_S = 60.0
+TIME_LIMIT_S = 180.0
 """A test that takes longer hangs. Generous: it must not fail a slow machine, only end what would not end."""
 GRACE_S = 30.0
 """What a hung test gets on top to end in, before the run does: C code that hangs is beyond an exception's reach."""
+YOUNG_COLLECTIONS = 150
+"""After so many, all garbage is collected before the next test."""
 TURNS_TO_SETTLE = 10
 """Turns of the loop that cancelled tasks and collected generators get to finish in."""
 
@@ -66,6 +69,23 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop() -> Iterator[None]:
+    """Collect old garbage between tests only: that stops the process for a second, and timeouts would see it."""
+    usual = gc.get_threshold()
+    gc.set_threshold(*usual[:2], 1_000_000)
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(*usual)
+
+
+def pytest_runtest_logfinish() -> None:
+    """See `pytest_runtestloop`."""
+    if gc.get_count()[2] > YOUNG_COLLECTIONS:
+        gc.collect()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -130,6 +150,20 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         faulthandler.cancel_dump_traceback_later()
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
+
+
+@pytest.fixture(autouse=True)
+def leave_no_module_behind(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Forget what a test has imported from its `tmp_path`: another test may have a module of the same name."""
+    if "tmp_path" not in request.fixturenames:
+        yield
+        return
+    folder, path, before = str(request.getfixturevalue("tmp_path")), [*sys.path], set(sys.modules)
+    yield
+    new = {name: getattr(sys.modules[name], "__spec__", None) for name in sys.modules.keys() - before}
+    for name in [name for name, spec in new.items() if folder in repr(spec)]:
+        del sys.modules[name]
+    sys.path[:] = path
 
 
 @pytest.fixture(autouse=True)

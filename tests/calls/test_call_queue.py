@@ -177,7 +177,10 @@ class Ends:
 
 
 @pytest.mark.parametrize("calls_before", [0, 3])
-async def test_a_burst_is_spread_evenly_over_the_pool(place: Place, calls_before: int) -> None:
+async def test_a_burst_is_spread_evenly_over_the_pool(
+    place: Place, calls_before: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rpcfw.connection.channel._SPREAD_S", 60.0)  # however slow the handshakes are
     server = await place.serve(Ends())
     client = place.connect(server, options=ConnectionOptions(pool_size=4))
     for _ in range(calls_before):

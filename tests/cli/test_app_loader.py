@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -66,7 +65,7 @@ def needy(database):
 
 
 @pytest.fixture(autouse=True)
-def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The module as target.py and as package.inner, in the current folder, forgotten afterwards."""
     package = tmp_path / "package"
     package.mkdir()
@@ -79,15 +78,6 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     (tmp_path / "needs.py").write_text("import not_installed_at_all\n")
     (tmp_path / "contract.py").write_text("from targets import Alone\n")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    before = set(sys.modules)
-    yield
-    for name in set(sys.modules) - before:
-        if (
-            str(tmp_path)
-            in f"{getattr(sys.modules[name], '__file__', '')}{getattr(sys.modules[name], '__path__', '')}"
-        ):
-            del sys.modules[name]
 
 
 async def served(target: str) -> list[str]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,11 +20,9 @@ class Stock(Protocol):
 
 
 @pytest.fixture(autouse=True)
-def stock(folder: Path) -> Iterator[None]:
+def stock(folder: Path) -> None:
     """stock.py in the current folder, imported anew by each test."""
     (folder / "stock.py").write_text(CONTRACT)
-    yield
-    sys.modules.pop("stock", None)
 
 
 def test_files_are_written_told_and_up_to_date_afterwards(rpcfw: Rpcfw, folder: Path) -> None:

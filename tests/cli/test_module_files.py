@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -29,10 +28,8 @@ SCENARIO = "async def play(simulation: object) -> None: ...\n"
 
 
 @pytest.fixture
-def tree(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tree]:
-    """Write files below the current folder; what is imported of them is forgotten afterwards."""
-    monkeypatch.setattr(sys, "path", list(sys.path))
-    before = set(sys.modules)
+def tree(folder: Path) -> Tree:
+    """Write files below the current folder."""
 
     def write(files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -40,13 +37,7 @@ def tree(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tree]:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
 
-    yield write
-    for name in set(sys.modules) - before:
-        if (
-            str(folder)
-            in f"{getattr(sys.modules[name], '__file__', '')}{getattr(sys.modules[name], '__path__', '')}"
-        ):
-            del sys.modules[name]
+    return write
 
 
 LAYOUTS = {

@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -44,12 +43,9 @@ async def hangs(simulation):
 
 
 @pytest.fixture(autouse=True)
-def cluster(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def cluster(folder: Path) -> None:
     """cluster.py in the current folder, imported anew by each test."""
     (folder / "cluster.py").write_text(SCENARIOS)
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    yield
-    sys.modules.pop("cluster", None)
 
 
 def test_seeds_that_pass_end_in_a_line_that_says_so(rpcfw: Rpcfw) -> None:

@@ -28,7 +28,6 @@ _QUICK = {
 """The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
 
 
-@pytest.mark.time_limit(180)
 @pytest.mark.parametrize(
     "page",
     [pytest.param(page, marks=() if page.name in _QUICK else pytest.mark.slow) for page in pages()],

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from tests.fuzz.core import CoreFuzzer, Options, fuzz
-from tests.fuzz.services import Orders
 from tests.seed import SEED
 
 
-def run(frames: int, seed: int = SEED, *, leaks: bool = False) -> CoreFuzzer:
-    print(f"seed {seed}: python tests/fuzz/core.py --frames {frames} --seed {seed}{' --leaks' * leaks}")
-    return fuzz(Options(frames=frames, seed=seed, leaks=leaks))
+def run(frames: int, seed: int) -> CoreFuzzer:
+    print(f"seed {seed}: python tests/fuzz/core.py --frames {frames} --seed {seed}")
+    return fuzz(Options(frames=frames, seed=seed, leaks=False))
 
 
 @pytest.mark.slow
@@ -25,14 +28,22 @@ def test_most_frames_reach_a_handler_or_a_caller(seed: int) -> None:
     assert fuzzer.failed > 100
 
 
+PLANTED = """
+from tests.fuzz.services import Orders
+kept = []
+async def number(self, number: int) -> int:
+    kept.append([number])
+    return number
+Orders.number = number
+"""
+
+
 @pytest.mark.slow
-def test_a_planted_leak_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not run(50_000, leaks=True).leaks()
-    kept = []
-
-    async def number(self: Orders, number: int) -> int:
-        kept.append([number])
-        return number
-
-    monkeypatch.setattr(Orders, "number", number)
-    assert "references to list" in run(50_000, leaks=True).leaks()
+@pytest.mark.parametrize("leaks", [False, True])
+def test_a_planted_leak_is_found(leaks: bool) -> None:
+    """In a process of its own: what other tests have left in this one would count too."""
+    program = f"{PLANTED * leaks}\nfrom tests.fuzz.core import main\nraise SystemExit(main())"
+    command = [sys.executable, "-c", program, "--frames", "50000", "--seed", str(SEED), "--leaks"]
+    ran = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert ran.returncode == leaks, ran.stdout + ran.stderr
+    assert ("more references to list" in ran.stdout) is leaks

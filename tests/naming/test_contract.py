@@ -22,7 +22,7 @@ def process() -> Iterator[RegistryProcess]:
 @pytest.fixture
 async def place(process: RegistryProcess) -> AsyncIterator[ServerPlace]:
     def make(port: int) -> NamingRegistry:
-        return NamingRegistry.from_url(f"rpcfw://127.0.0.1:{port}?timeout_s=1")
+        return NamingRegistry.from_url(f"rpcfw://127.0.0.1:{port}?timeout_s=3")
 
     async with ServerPlace(process, make, forgets=True) as place:
         yield place

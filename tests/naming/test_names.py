@@ -380,4 +380,4 @@ async def test_a_registry_behind_tls_is_reached_with_its_authority(tmp_path: Pat
             async with rpcfw.connect(f"{url}?ca={tmp_path}/ca.pem") as client:
                 assert await client.stub(Shop).who() == "one"
         async with refused(Code.UNAVAILABLE, rf"{url}\?tls=1 cannot be reached: .* with ca= in its URL"):
-            await naming.names(f"{url}?tls=1&timeout_s=1")
+            await naming.names(f"{url}?tls=1&timeout_s=2")

@@ -46,7 +46,7 @@ def short_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def place_of(etcd: Etcd, prefix: str, *, forgets: bool = False) -> ServerPlace:
     def make(port: int) -> Registry:
-        return EtcdRegistry.from_url(f"etcd://127.0.0.1:{port}/{prefix}?lease_s=1&timeout_s=1")
+        return EtcdRegistry.from_url(f"etcd://127.0.0.1:{port}/{prefix}?lease_s=1&timeout_s=3")
 
     return ServerPlace(etcd, make, forgets=forgets)
 
@@ -59,7 +59,7 @@ async def place(etcd: Etcd, prefix: str) -> AsyncIterator[ServerPlace]:
 
 @pytest.fixture
 async def gateway(etcd: Etcd, place: ServerPlace) -> AsyncIterator[Gateway]:
-    gateway = Gateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=2.0)
+    gateway = Gateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=10.0)
     yield gateway
     await gateway.close()
 

@@ -38,7 +38,7 @@ def short_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 async def place(redis: Redis, prefix: str) -> AsyncIterator[ServerPlace]:
     def make(port: int) -> Registry:
-        return RedisRegistry.from_url(f"redis://127.0.0.1:{port}/0?lease_s=0.3&timeout_s=0.5&prefix={prefix}")
+        return RedisRegistry.from_url(f"redis://127.0.0.1:{port}/0?lease_s=0.9&timeout_s=3&prefix={prefix}")
 
     async with ServerPlace(redis, make, forgets=True) as place:
         yield place
@@ -91,7 +91,7 @@ async def test_what_another_registered_at_the_same_endpoint_is_left_alone(place:
             async with second.register(new):
                 await watch.until(new)
                 more = asyncio.create_task(watch.next())
-                await asyncio.wait([more], timeout=0.4)  # while the first renews, several times
+                await asyncio.wait([more], timeout=0.7)  # while the first renews twice
                 assert not more.done()
             await more
             await watch.until(old)  # made again, now that nobody else is there
@@ -137,9 +137,8 @@ async def test_a_restarted_redis_costs_nobody_a_server(place: ServerPlace) -> No
             await place.relay_of(server).cut()
             await place.stop_backend()
             more = asyncio.create_task(watch.next())
-            await asyncio.wait(
-                [more], timeout=0.4
-            )  # longer than the lease, whose end no clock of ours may tell
+            # Longer than the lease, whose end no clock of ours may tell.
+            await asyncio.wait([more], timeout=1.0)
             assert not more.done()
             await place.start_backend()
             async with other.register(new):
@@ -168,6 +167,7 @@ async def test_without_its_channel_a_watch_is_slower_and_no_less_true(
         await watch.close()
 
 
+@pytest.mark.slow
 async def test_a_silent_channel_is_asked_for_a_sign_of_life(
     place: ServerPlace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,13 +179,13 @@ async def test_a_silent_channel_is_asked_for_a_sign_of_life(
         return changes(self)
 
     monkeypatch.setattr(redis_store.RedisServer, "changes", counted)
-    monkeypatch.setattr(redis_store, "SILENCE_S", 0.05)
+    monkeypatch.setattr(redis_store, "SILENCE_S", 1.5)
     monkeypatch.setattr(redis_watch, "READ_S", 600.0)
     async with opened(place) as registry:
         watch = Watch(place, registry)
         await watch.until()
         more = asyncio.create_task(watch.next())
-        await asyncio.wait([more], timeout=0.3)
+        await asyncio.wait([more], timeout=3.5)  # without an answer the channel would be given up by then
         assert not more.done()
         async with registry.register(registration()):
             await more

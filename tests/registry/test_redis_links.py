@@ -30,7 +30,7 @@ PATIENCE_S = 20.0
 @pytest.fixture
 async def place() -> AsyncIterator[ServerPlace]:
     def make(port: int) -> Registry:
-        return open_registry(f"redis://127.0.0.1:{port}/0?lease_s=0.5&timeout_s=0.5")
+        return open_registry(f"redis://127.0.0.1:{port}/0?lease_s=2&timeout_s=3")
 
     with owned(Redis()) as server:
         async with ServerPlace(server, make, forgets=True) as place:
@@ -185,7 +185,7 @@ async def test_registrations_come_back_at_the_primary_that_sentinels_name() -> N
             await sentinel.start()
             await told(sentinel, "slaves=1")
             hosts = f"127.0.0.1:{silent.getsockname()[1]},127.0.0.1:{sentinel.port}"
-            url = f"redis://{hosts}/0?sentinel=main&lease_s=1&timeout_s=1"
+            url = f"redis://{hosts}/0?sentinel=main&lease_s=1&timeout_s=3"
             server, client, late = open_registry(url), open_registry(url), open_registry(url)
             async with server.register(registration(7001)):
                 await until(client, registration(7001))
@@ -208,6 +208,7 @@ async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() 
         await name.open()
         registry = RedisRegistry(f"redis://127.0.0.1:{name.port}", lease_s=60.0)
         async with registry.register(registration(7001)):
+            await told(new, "db0:keys=")  # it has the registration
             await new.ask(command("REPLICAOF", "NO", "ONE"))
             await old.ask(command("REPLICAOF", "127.0.0.1", str(new.port)))
             name.lead_to(new.port)
@@ -220,7 +221,7 @@ async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() 
 @pytest.mark.slow
 async def test_a_server_that_is_only_a_replica_is_named() -> None:
     async with primary_and_replica() as (_, replica):
-        registry = RedisRegistry(f"redis://127.0.0.1:{replica.port}", timeout_s=0.5)
+        registry = RedisRegistry(f"redis://127.0.0.1:{replica.port}", timeout_s=3.0)
         with pytest.raises(
             RpcError, match="is a replica, which takes no changes; name the primary, or Sentinels"
         ):
@@ -233,7 +234,7 @@ async def test_a_primary_that_no_sentinel_knows_is_told_with_the_name() -> None:
     with owned(Redis()) as primary, owned(RedisSentinel(primary.port)) as sentinel:
         await primary.start()
         await sentinel.start()
-        registry = open_registry(f"redis://127.0.0.1:1,127.0.0.1:{sentinel.port}?sentinel=mian&timeout_s=2")
+        registry = open_registry(f"redis://127.0.0.1:1,127.0.0.1:{sentinel.port}?sentinel=mian&timeout_s=9")
         with pytest.raises(RpcError) as caught:
             await registry.services()
         assert "no master found for 'mian'" in caught.value.message
@@ -295,7 +296,7 @@ async def test_a_permission_that_a_user_lacks_is_named(rules: str, why: str) -> 
     with owned(Redis()) as server:
         await server.start()
         await server.ask(command("ACL", "SETUSER", "ada", "on", ">secret", "resetchannels", *rules.split()))
-        registry = open_registry(f"redis://ada:secret@127.0.0.1:{server.port}?prefix=shop&timeout_s=0.5")
+        registry = open_registry(f"redis://ada:secret@127.0.0.1:{server.port}?prefix=shop&timeout_s=2")
         with pytest.raises(RpcError, match=why):
             async with registry.register(registration()):
                 pass

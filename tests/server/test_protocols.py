@@ -168,7 +168,7 @@ async def test_a_call_ends_with_its_deadline_and_with_its_client() -> None:
     server, protocol = serve(orders)
     async with server:
         async with Peer(protocol) as peer:
-            answer = await peer.ask("shop.Orders/wait", timeout_s=0.01)
+            answer = await peer.ask("shop.Orders/wait", timeout_s=1.0)  # time for it to begin
             assert (
                 "DEADLINE_EXCEEDED: shop.Orders/wait: the handler was cancelled at its deadline"
                 in answer["error"]

@@ -25,8 +25,8 @@ OUTAGE_S = 6.0
 """How long the coordinator is away, if that holds up others. Then it takes some time to start."""
 BLOCKED_S = 1.0
 """A transaction that waits longer than this for a dead coordinator waits for a lock."""
-PATIENCE_S = 0.5
-"""When a customer whose reply is lost gives up."""
+PATIENCE_S = 3.0
+"""When a customer whose reply is lost gives up. It is the order's deadline too, which a busy machine has to meet."""
 LIMIT_S = 60.0
 """A scene that takes longer hangs."""
 ORDERS = 3

@@ -184,7 +184,6 @@ def test_seeds_notice_a_broken_rule(mutant):
 
 
 @pytest.mark.slow
-@pytest.mark.time_limit(180)  # it starts nine processes
 async def test_writes_survive_the_killing_of_all_processes(tmp_path):
     failover, *servers = (free_url() for _ in range(4))
     processes = {}

@@ -109,7 +109,7 @@ def test_the_demo_conserves_the_money() -> None:
         "--seconds",
         "0.2",
     ]
-    done = subprocess.run(command, capture_output=True, check=True, timeout=55)
+    done = subprocess.run(command, capture_output=True, check=True)
     found = json.loads(done.stdout)
     assert found["money"] == "conserved"
     scenes = found["schemes"]["2pc"]["scenes"]
