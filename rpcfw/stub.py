@@ -214,10 +214,9 @@ def _stub_class(interface: type) -> type[Stub]:
     for each in reversed(specs_of(interface)):  # so that the first has the last word, as in Python
         for method in each.methods.values():
             call: Any = _method(method)
-            with contextlib.suppress(TypeError):  # of a mock, in early releases of Python 3.11
-                call.__signature__ = inspect.signature(
-                    getattr(each.interface, method.attribute)
-                )  # for help()
+            # For help(). Early releases of Python 3.11 fail to give the signature of a mock.
+            with contextlib.suppress(TypeError):
+                call.__signature__ = inspect.signature(getattr(each.interface, method.attribute))
             methods[method.attribute] = call
     return type(f"{interface.__name__}Stub", (Stub,), {"service": spec, "__doc__": spec.doc, **methods})
 

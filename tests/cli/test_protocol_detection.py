@@ -110,22 +110,29 @@ def mutual(tmp_path: Path) -> str:
     return f"cert={tmp_path}/own.pem&ca={tmp_path}/ca.pem"
 
 
+def connecting_after_event(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Let commands connect only when the event is set."""
+    event, connected = asyncio.Event(), Channel.connected
+
+    async def slowly(channel: Channel) -> object:
+        await event.wait()
+        return await connected(channel)
+
+    monkeypatch.setattr(Channel, "connected", slowly)
+    return event
+
+
 async def test_a_slow_server_that_asks_for_certificates_is_waited_for(
     mutual: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checked, connected = asyncio.Event(), Channel.connected
+    checked = connecting_after_event(monkeypatch)
 
     async def check(endpoint: rpcfw.Endpoint) -> str:
         told = await detect_protocol(endpoint)
         checked.set()
         return told
 
-    async def slowly(channel: Channel) -> object:
-        await checked.wait()
-        return await connected(channel)
-
     monkeypatch.setattr(protocol_detection, "detect_protocol", check)
-    monkeypatch.setattr(Channel, "connected", slowly)
     async with (
         rpcfw.serve(Shop(), listen=f"tls://127.0.0.1:0?{mutual}&verify_client=1") as server,
         TargetServers(Access(f"{server.endpoint.address}?{mutual}")) as servers,
@@ -176,19 +183,14 @@ async def test_the_alert_for_a_check_that_was_given_up_does_not_hit_another_conn
 
 
 async def test_a_connection_counts_for_more_than_what_a_check_finds(monkeypatch: pytest.MonkeyPatch) -> None:
-    checking, connected = asyncio.Event(), Channel.connected
+    checking = connecting_after_event(monkeypatch)
 
     async def check(endpoint: rpcfw.Endpoint) -> str:
         checking.set()
         await asyncio.get_running_loop().create_future()
         return "never said"
 
-    async def slowly(channel: Channel) -> object:
-        await checking.wait()
-        return await connected(channel)
-
     monkeypatch.setattr(protocol_detection, "detect_protocol", check)
-    monkeypatch.setattr(Channel, "connected", slowly)
     async with (
         rpcfw.serve(Shop(), listen="tcp://127.0.0.1:0") as server,
         TargetServers(Access(server.endpoint.address)) as servers,
