@@ -1,7 +1,7 @@
-"""What a program can use of rpcfw, as plain data: modules, names, parameters, fields, values, commands and flags.
+"""The public API as plain data: modules, names, parameters, fields, values, commands and flags.
 
-`python tests/released/inventory.py > tests/released/NAME/inventory.json` records it with the rpcfw that is imported.
-`missing` compares two of them. Nothing here knows a name of rpcfw except `DOCUMENTED`.
+`python -m tests.released.inventory FOLDER` records `inventory.json` and `modules.json` for the imported rpcfw.
+`current` describes the names of a recorded inventory as they are today, and `missing` compares the two.
 """
 
 from __future__ import annotations
@@ -16,29 +16,65 @@ import json
 import pkgutil
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, TypeVar
 
-DOCUMENTED = (
-    "rpcfw.blocking",
-    "rpcfw.errors",
-    "rpcfw.health",
-    "rpcfw.testing.memory",
-    "rpcfw.testing.seeds",
-    "rpcfw.testing.timeline",
-)
-"""Modules that the documentation imports from and that have no `__all__`."""
+DOCS = Path(__file__).parents[2] / "docs"
+OTHER_PUBLIC_MODULES = ("rpcfw.errors", "rpcfw_codegen")
+"""Public modules that docs/api.md does not list."""
+ENTRY_POINTS = {"rpcfw.reflection": ("Reflection",), "rpcfw.cli.main": ("app", "main")}
+"""Names that programs import although docs/api.md does not list them."""
 BUILT_BY_RPCFW = ("rpcfw.connection",)
 """Modules whose classes only rpcfw itself instantiates: their names count, their signatures do not."""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
 def take() -> dict[str, Any]:
-    """The inventory of the rpcfw that is imported."""
+    """Return the inventory of the public API of the imported rpcfw."""
+    listed = _documented_names()
     return {
-        "modules": {module: _names(module) for module in _modules()},
+        "modules": {
+            module: _describe_names(module, {*_exported_names(module), *listed.get(module, ())})
+            for module in sorted({*listed, *OTHER_PUBLIC_MODULES})
+        },
         "commands": dict(_commands()),
     }
+
+
+def current(released: Mapping[str, Any]) -> dict[str, Any]:
+    """Return today's description of the names in a release's inventory, omitting those that no longer exist.
+
+    Modules are imported by name and read with `getattr`, so lazy import aliases are found too.
+    """
+    return {
+        "modules": {module: _describe_names(module, names) for module, names in released["modules"].items()},
+        "commands": dict(_commands()),
+    }
+
+
+def defining_modules() -> dict[str, dict[str, str]]:
+    """Return `{defining module: {name: public path}}` for the documented names.
+
+    Constants and type aliases have no `__module__` of their own, so they are listed under their public module.
+    """
+    public = [(module, name) for module, names in _documented_names().items() for name in names]
+    public += [(module, name) for module, names in ENTRY_POINTS.items() for name in names]
+    found: dict[str, dict[str, str]] = {}
+    renamed = _table_rows("renamed.md")
+    for old, new, place in (row for row in renamed if len(row) == 3):
+        if inspect.ismodule(pkgutil.resolve_name(place[0])):  # the other rows rename parameters
+            public += [(place[0], old[0]), (place[0], new[0])]
+    for module, name in public:
+        value = getattr(importlib.import_module(module), name)
+        origin = getattr(value, "__module__", None) or module
+        if not origin.startswith("rpcfw") or getattr(sys.modules[origin], name, None) is not value:
+            origin = module
+        found.setdefault(origin, {}).setdefault(name, f"{module}.{name}")
+    for old, place in (row for row in renamed if len(row) == 2):
+        module, _, name = old[0].rpartition(".")
+        found.setdefault(module, {})[name] = f"{place[0]}.{name}"
+    return found
 
 
 def missing(released: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
@@ -61,30 +97,45 @@ def missing(released: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
 # ------------------------------------------------------------------------------------------------ recording
 
 
-def _modules() -> list[str]:
-    """All with an `__all__` but the command line's, and those of the documentation."""
-    import rpcfw
-
-    found = {"rpcfw", "rpcfw_codegen", *DOCUMENTED}
-    for module in pkgutil.walk_packages(rpcfw.__path__, "rpcfw."):
-        internal = module.name.startswith("rpcfw.cli") or "._" in module.name
-        if not internal and hasattr(importlib.import_module(module.name), "__all__"):
-            found.add(module.name)
-    return sorted(found)
+def _table_rows(page: str) -> list[list[list[str]]]:
+    """Return the code spans in each cell of each table row of a documentation page."""
+    return [
+        [re.findall(r"`([\w.]+)`", cell) for cell in line.strip("|").split("|")]
+        for line in (DOCS / page).read_text().splitlines()
+        if line.startswith("| `")
+    ]
 
 
-def _names(module_name: str) -> dict[str, Any]:
+def _documented_names() -> dict[str, list[str]]:
+    """Return the names in docs/api.md, by module."""
+    found: dict[str, list[str]] = {}
+    for (module,), names, *_ in _table_rows("api.md"):
+        found.setdefault(module, []).extend(names)
+    return found
+
+
+def _exported_names(module_name: str) -> list[str]:
     module = importlib.import_module(module_name)
-    names = getattr(module, "__all__", None) or [
+    return getattr(module, "__all__", None) or [
         name
         for name, value in vars(module).items()
         if getattr(value, "__module__", None) == module_name
         and not name.startswith("_")
         and not isinstance(value, TypeVar)
     ]
+
+
+def _describe_names(module_name: str, names: Iterable[str]) -> dict[str, Any]:
+    try:
+        module = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        if not f"{module_name}.".startswith(f"{error.name}."):
+            raise
+        return {}
+    present = [name for name in sorted(names) if hasattr(module, name)]
     if module_name in BUILT_BY_RPCFW:
-        return {name: {"kind": "name"} for name in sorted(names)}
-    return {name: _describe(getattr(module, name)) for name in sorted(names)}
+        return {name: {"kind": "name"} for name in present}
+    return {name: _describe(getattr(module, name)) for name in present}
 
 
 def _describe(value: Any) -> dict[str, Any]:
@@ -328,4 +379,6 @@ def as_text(inventory: Mapping[str, Any]) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(as_text(take()))
+    folder = Path(sys.argv[1])
+    (folder / "inventory.json").write_text(as_text(take()))
+    (folder / "modules.json").write_text(json.dumps(defining_modules(), indent=1, sort_keys=True) + "\n")

@@ -12,6 +12,7 @@ import contextlib
 import io
 import itertools
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -19,7 +20,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from tests.released.conversation import scenes_of
+from tests.released.conversation import client_options, scenes_of, serve_scenes
 from tests.released.releases import RELEASES
 
 ROOT = Path(__file__).parents[2]
@@ -32,7 +33,8 @@ async def serve(release: Path, registry: str) -> None:
     """As a process: a server until stdin ends."""
     import rpcfw
 
-    async with rpcfw.serve(scenes_of(release).Shop()) as server, rpcfw.register(server, registry):
+    scenes = scenes_of(release)
+    async with serve_scenes(scenes, scenes.Shop()) as server, rpcfw.register(server, registry):
         print(server.endpoint, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
@@ -50,21 +52,24 @@ async def call(release: Path, address: str, registry: str) -> None:
     """As a process: all scenes, over each way to the server."""
     import rpcfw
 
-    scenes = scenes_of(release).SCENES
+    module = scenes_of(release)
+    scenes = module.SCENES
     for connect in (
-        lambda: rpcfw.connect(address),
-        lambda: rpcfw.connect(address, cluster=rpcfw.ClusterOptions()),
-        lambda: rpcfw.connect(registry),
+        lambda **options: rpcfw.connect(address, **options),
+        lambda **options: rpcfw.connect(address, cluster=rpcfw.ClusterOptions(), **options),
+        lambda **options: rpcfw.connect(registry, **options),
     ):
-        for play in scenes.values():
-            async with connect() as client:
+        for name, play in scenes.items():
+            async with connect(**client_options(module, name)) as client:
                 await play(client)
     print(f"{3 * len(scenes)} scenes", flush=True)
 
 
 def environment(code: Path) -> dict[str, str]:
     """For a process of that version; `tests` are today's."""
-    paths = os.pathsep.join([str(code), str(code / "codegen"), str(ROOT)])
+    paths = os.pathsep.join(
+        [str(code), str(code / "codegen"), str(code / "examples/consensus/raft"), str(ROOT)]
+    )
     return {**os.environ, "PYTHONPATH": paths, "PYTHONDONTWRITEBYTECODE": "1"}
 
 
@@ -124,6 +129,7 @@ def main() -> None:
             ).stdout
             with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
                 archive.extractall(folder, filter="data")
+            shutil.rmtree(Path(folder) / "tests")  # they would shadow the current test modules
             meet(release, {TODAY: ROOT, release.name: Path(folder)})
 
 

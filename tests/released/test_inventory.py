@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import json
-from functools import cache
+import sys
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -13,16 +15,44 @@ from tests.released import inventory
 from tests.released.releases import RELEASES
 
 
-@cache
-def today() -> dict[str, Any]:
-    return json.loads(inventory.as_text(inventory.take()))
-
-
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_every_name_parameter_value_command_and_flag_of_the_release_is_there(release: Path) -> None:
     released = json.loads((release / "inventory.json").read_text())
-    problems = inventory.missing(released, today())
+    problems = inventory.missing(released, inventory.current(released))
     assert not problems, "programs written for this release break:\n" + "\n".join(problems)
+
+
+def import_from(module: str, name: str) -> Any:
+    scope: dict[str, Any] = {}
+    exec(f"from {module} import {name}", scope)
+    return scope[name]
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        pytest.param(module, names, id=f"{release.name}-{module}")
+        for release in RELEASES
+        if (release / "modules.json").exists()
+        for module, names in json.loads((release / "modules.json").read_text()).items()
+    ],
+)
+def test_public_names_import_from_their_released_modules(module: str, names: dict[str, str]) -> None:
+    for name, public in names.items():
+        assert import_from(module, name) is import_from(*public.rsplit(".", 1)), f"{module}.{name}"
+
+
+def test_comparison_follows_lazy_aliases_and_reports_missing_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    alias = ModuleType("lazy_alias")
+    vars(alias)["__getattr__"] = lambda name: getattr(importlib.import_module("rpcfw"), name)
+    monkeypatch.setitem(sys.modules, "lazy_alias", alias)
+    name = {"kind": "name"}
+    modules = {"lazy_alias": {"Server": name, "Removed": name}, "rpcfw.removed": {"Server": name}}
+    released = {"modules": modules, "commands": {}}
+    assert inventory.missing(released, inventory.current(released)) == [
+        "lazy_alias.Removed: is missing",
+        "rpcfw.removed.Server: is missing",
+    ]
 
 
 def parameters(text: str) -> list[list[str | None]]:

@@ -9,7 +9,16 @@ from typing import Any
 import pytest
 
 import rpcfw
-from tests.released.conversation import SERVER, RecordedServer, heard_from, load, play_client, scenes_of
+from tests.released.conversation import (
+    SERVER,
+    RecordedServer,
+    client_options,
+    heard_from,
+    load,
+    play_client,
+    scenes_of,
+    serve_scenes,
+)
 from tests.released.releases import RELEASES
 
 pytestmark = pytest.mark.both_loops
@@ -24,7 +33,7 @@ SCENES = [
 async def test_a_server_answers_a_client_of_the_release_as_its_own_did(release: Path, scene: str) -> None:
     scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")
     shop = scenes.Shop()
-    async with rpcfw.serve(shop) as server:
+    async with serve_scenes(scenes, shop) as server:
         answered = await play_client(said, server.endpoint.host, server.endpoint.port)
         while server.running:
             await asyncio.sleep(0)
@@ -48,5 +57,8 @@ def _known(end: Any, old: Any) -> Any:
 @pytest.mark.parametrize(("release", "scene"), SCENES)
 async def test_a_client_understands_a_server_of_the_release(release: Path, scene: str) -> None:
     scenes, said = scenes_of(release), load(release / "wire" / f"{scene}.json")
-    async with RecordedServer(said).listening() as address, rpcfw.connect(address) as client:
+    async with (
+        RecordedServer(said).listening() as address,
+        rpcfw.connect(address, **client_options(scenes, scene)) as client,
+    ):
         await scenes.SCENES[scene](client)
