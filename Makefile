@@ -12,12 +12,12 @@ TESTERS ?= 2
 PARALLEL := -n $(TESTERS) --dist worksteal
 ARGS ?=
 # Where PYTHONDONTWRITEBYTECODE is set, as in many containers, each process that a test starts would compile these anew.
-BYTECODE := -m compileall -q rpcfw codegen examples pytest_rpcfw
+BYTECODE := -m compileall -q rpcfw codegen examples
 
 BIN := .venv/bin
 # A contributor's tools, and the core as its source is now.
 READY := .venv/.core
-CORE := $(wildcard rpcfw/core/*.[ch])
+CORE := $(wildcard rpcfw/_core/speedups/*.[ch])
 # Demos need rpcfw alone, a tenth of the size of a contributor's tools.
 INSTALLED := $(if $(wildcard .venv/.ready),$(READY),.venv/.installed)
 FOR_SHOP := $(if $(wildcard .venv/.ready),$(READY),.venv/.for-shop)
@@ -216,7 +216,7 @@ bench: $(BENCHED) $(READY) ## rpcfw, other frameworks and the machine's limits i
 	@$(BIN)/python -m benchmarks --json $(RESULTS) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 
 .PHONY: bench-consensus
-bench-consensus: $(BENCHED) $(READY) ## replicated writes per second with rpcfw_raft and with PySyncObj, in one run of 2 minutes
+bench-consensus: $(BENCHED) $(READY) ## replicated writes per second with rpcfw.raft and with PySyncObj, in one run of 2 minutes
 	@$(BIN)/python -m benchmarks.consensus $(ARGS)
 
 # -------------------------------------------------------------------------------------------- releases

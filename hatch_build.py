@@ -14,7 +14,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from setuptools import Distribution, Extension
 from setuptools.command.build_ext import build_ext
 
-FOLDER = Path("rpcfw/core")
+FOLDER = Path("rpcfw/_core/speedups")
 
 
 class CompiledCore(BuildHookInterface):  # type: ignore[type-arg]
@@ -43,7 +43,9 @@ class CompiledCore(BuildHookInterface):  # type: ignore[type-arg]
         shutil.rmtree(Path(self.directory) / "core", ignore_errors=True)
 
     def _compile(self, *, in_place: bool) -> list[Path]:
-        modules = [Extension(f"rpcfw.core.{path.stem}", [str(path)]) for path in sorted(FOLDER.glob("*.c"))]
+        modules = [
+            Extension(f"rpcfw._core.speedups.{path.stem}", [str(path)]) for path in sorted(FOLDER.glob("*.c"))
+        ]
         command = build_ext(Distribution({"name": "rpcfw", "ext_modules": modules}))
         command.inplace = False
         command.build_lib = self.root if in_place else str(Path(self.directory) / "core")

@@ -18,8 +18,8 @@ build() { # build FOLDER OPTIONS...: a copy of rpcfw with a core of its own
     shift
     mkdir "$to"
     cp -r rpcfw "$to"
-    rm -f "$to"/rpcfw/core/*.so
-    for module in rpcfw/core/*.c; do
+    rm -f "$to"/rpcfw/_core/speedups/*.so
+    for module in rpcfw/_core/speedups/*.c; do
         gcc -std=c11 -g -fPIC -shared -I"$include" "$@" "$module" -o "$to/${module%.c}$suffix"
     done
 }

@@ -24,6 +24,8 @@ from types import MappingProxyType
 from typing import Any
 
 import rpcfw
+from rpcfw._core.call import Call
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.balancer import (
     Balancer,
     ConsistentHash,
@@ -37,8 +39,6 @@ from rpcfw.balancer import (
     by_argument,
 )
 from rpcfw.balancer.statistics import Statistics
-from rpcfw.call import Call
-from rpcfw.endpoint import Endpoint
 
 NOTHING: Mapping[str, float] = MappingProxyType({})
 

@@ -26,12 +26,12 @@ IN_FLIGHT = 64
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null")
 _PATIENCE = (
-    ("rpcfw.connection.client_requests", "QUIET_S"),
-    ("rpcfw.connection.call_path", "QUIET_S"),
-    ("rpcfw.connection.client", "QUIET_S"),
-    ("rpcfw.connection.client", "_QUIET_S"),
+    ("rpcfw._protocols.native.client.requests", "QUIET_S"),
+    ("rpcfw._protocols.native.client.call_path", "QUIET_S"),
+    ("rpcfw._protocols.native.client.connection", "QUIET_S"),
+    ("rpcfw._protocols.native.client.connection", "_QUIET_S"),
     ("rpcfw.balancer.power_of_two", "_SAME_S"),
-    ("rpcfw.cluster.silence", "_PUNCTUAL_S"),
+    ("rpcfw._client.cluster.silence", "_PUNCTUAL_S"),
 )
 """If a turn of the loop lasts longer than this, calls take another path. Under valgrind it always would."""
 

@@ -8,7 +8,7 @@ import platform
 import re
 from pathlib import Path
 
-from rpcfw import core
+from rpcfw._core import speedups as core
 
 _PACKAGES = ("rpcfw", "uvloop", "msgspec", "msgpack", "pydantic", "orjson")
 

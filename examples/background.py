@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, TypeAlias
 
 import rpcfw
-from rpcfw_raft.records import JournalDamaged
+from rpcfw.raft import JournalDamaged
 
 Start: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 """Runs something in the background."""

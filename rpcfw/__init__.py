@@ -9,17 +9,14 @@ Serve an implementation with `serve` or ``rpcfw run``; call it through `connect`
 
 from typing import TYPE_CHECKING, Any
 
-from rpcfw.blocking import BlockingClient, BlockingStub
-from rpcfw.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
-from rpcfw.call_route import CallRoute, Route
-from rpcfw.client import Client, connect
-from rpcfw.cluster.events import ClusterEvent, Event, EventKind
-from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.options import ConnectionOptions
-from rpcfw.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
-from rpcfw.endpoint import Endpoint
-from rpcfw.errors import Code, InterfaceError, Origin, Redirect, RpcError, ServiceError
-from rpcfw.interface import (
+from rpcfw._client.client import Client, connect
+from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
+from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.stub import Stub, with_options
+from rpcfw._core.call import Call, Handler, Middleware, current_call, detached, set_reply_metadata
+from rpcfw._core.call_route import CallRoute, Route
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import (
     CallKind,
     Marker,
     MethodSpec,
@@ -31,17 +28,20 @@ from rpcfw.interface import (
     service,
     spec_of,
 )
-from rpcfw.metadata import Metadata
-from rpcfw.observer import ObservedCall, Observer, RefusedRequest, Side
-from rpcfw.offload import in_process, in_thread
-from rpcfw.principal import Principal
+from rpcfw._core.metadata import Metadata
+from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
+from rpcfw._core.principal import Principal
+from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
+from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Settings
+from rpcfw._server.offload import in_process, in_thread
+from rpcfw._server.registration import Membership, ServiceRegistration, register
+from rpcfw._server.server import Limits, Server, serve
+from rpcfw._server.skeleton import Skeleton
+from rpcfw.blocking import BlockingClient, BlockingStub
+from rpcfw.errors import Code, InterfaceError, Origin, Redirect, RpcError, ServiceError
 from rpcfw.registry import Registration, Registry, open_registry
-from rpcfw.server import Limits, Server, serve
-from rpcfw.service_registration import Membership, ServiceRegistration, register
-from rpcfw.skeleton import Skeleton
-from rpcfw.stub import Stub, with_options
 from rpcfw.transport import TlsConfig
-from rpcfw.wire.handshake import ConnectionLimits, Settings
 
 if TYPE_CHECKING:
     from rpcfw import naming as naming

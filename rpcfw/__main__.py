@@ -1,6 +1,6 @@
 """`python -m rpcfw`: the command line, where its script is not on the PATH."""
 
-from rpcfw.cli.main import main
+from rpcfw._cli.main import main
 
 if __name__ == "__main__":
     main()

@@ -20,23 +20,23 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from msgspec import UNSET, UnsetType
 
-from rpcfw.argument_checks import explains_names
+from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
+from rpcfw._client.client import connect as connect_async
+from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.stub import Stub, bind_arguments
+from rpcfw._client.thread_streams import Feed, Pipe
+from rpcfw._core.call import Middleware
+from rpcfw._core.call_route import CallRoute
+from rpcfw._core.checks.arguments import explains_names
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
+from rpcfw._core.metadata import MetadataChanges
+from rpcfw._core.observers.observer import Observer
+from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.balancer import Balancer
-from rpcfw.call import Middleware
-from rpcfw.call_route import CallRoute
-from rpcfw.client import DEFAULT_TIMEOUT_S, Client
-from rpcfw.client import connect as connect_async
-from rpcfw.cluster.options import ClusterOptions
-from rpcfw.connection.options import ConnectionOptions
-from rpcfw.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
-from rpcfw.interface import MethodSpec, ServiceSpec, spec_of, specs_of
-from rpcfw.metadata import MetadataChanges
 from rpcfw.middleware import Retry
-from rpcfw.observer import Observer
 from rpcfw.registry import Registry
-from rpcfw.stub import Stub, bind_arguments
-from rpcfw.thread_streams import Feed, Pipe
 from rpcfw.transport import Transport
 
 __all__ = ["BlockingClient", "BlockingStub", "connect"]

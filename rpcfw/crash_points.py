@@ -12,7 +12,7 @@ from typing import Any
 __all__ = ["crash_point"]
 
 HOST: ContextVar[Any] = ContextVar("rpcfw_sim_host", default=None)
-"""The simulated host that the running code belongs to; `rpcfw.testing.clock` sets it."""
+"""The simulated host that the running code belongs to; `rpcfw.testing._loop.clock` sets it."""
 
 
 def crash_point(name: str) -> None:

@@ -13,12 +13,12 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from rpcfw._client.stub import Caller, Stub, bind_arguments, make_stub, with_options
+from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, Parameter, Schema, ServiceSpec
+from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
+from rpcfw._core.metadata import Metadata
+from rpcfw._core.reflection import Reflection, ServiceInfo
 from rpcfw.errors import Code, RpcError, ServiceError
-from rpcfw.interface import REQUIRED, CallKind, MethodSpec, Parameter, Schema, ServiceSpec
-from rpcfw.interface.fingerprint import Fingerprint, Fingerprints
-from rpcfw.metadata import Metadata
-from rpcfw.reflection import Reflection, ServiceInfo
-from rpcfw.stub import Caller, Stub, bind_arguments, make_stub, with_options
 
 _Fields = tuple[tuple[str, bool], ...]
 """Names of an error's fields, and whether each is required."""

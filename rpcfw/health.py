@@ -9,9 +9,9 @@ from __future__ import annotations
 import enum
 from collections.abc import AsyncIterator, Iterable
 
+from rpcfw._core.interface import idempotent, local, service
+from rpcfw._core.runtime.notifier import Notifier
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import idempotent, local, service
-from rpcfw.notifier import Notifier
 
 __all__ = ["Health", "Status"]
 

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.http.page_server import PageServer
 from rpcfw.health import Health, Status
 from rpcfw.limiter.lag import LagMeter
-from rpcfw.page_server import PageServer
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -24,8 +24,8 @@ import uvloop
 from tests.seed import SEED
 
 TESTS = Path(__file__).parent
-BOTH_LOOPS = frozenset({"calls"})
-"""Folders of tests/ whose async tests run on asyncio and on uvloop without being marked."""
+BOTH_LOOPS = TESTS / "protocols" / "calls"
+"""The folder whose async tests run on asyncio and on uvloop without being marked."""
 TIME_LIMIT_S = 180.0
 """A test that takes longer hangs. Generous: it must not fail a slow machine, only end what would not end."""
 GRACE_S = 30.0
@@ -44,8 +44,8 @@ LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, LoopFactory]:
-    """The loops an async test runs on: uvloop's too when it is marked, or in a folder of `BOTH_LOOPS`."""
-    in_folder = item.path.is_relative_to(TESTS) and item.path.relative_to(TESTS).parts[0] in BOTH_LOOPS
+    """The loops an async test runs on: uvloop's too when it is marked, or in `BOTH_LOOPS`."""
+    in_folder = item.path.is_relative_to(BOTH_LOOPS)
     marked = item.get_closest_marker("both_loops") is not None
     if (marked or in_folder) and item.get_closest_marker("one_loop") is None:
         return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}

@@ -1,1 +1,1 @@
-"""Replicated writes: `rpcfw_raft` compared with PySyncObj, each with three server processes and a remote client."""
+"""Replicated writes: `rpcfw.raft` compared with PySyncObj, each with three server processes and a remote client."""

@@ -1,11 +1,11 @@
-"""Replicated writes per second with three servers and a remote client: `rpcfw_raft` and PySyncObj in the same run.
+"""Replicated writes per second with three servers and a remote client: `rpcfw.raft` and PySyncObj in the same run.
 
     python -m benchmarks.consensus [--seconds 2] [--rounds 3] [--json FILE]
     python -m benchmarks.consensus --lone
 
 With --lone, only single writes are measured: as they are, with one trip to the storage thread, and with two.
 
-A write is complete when a majority has it, with `rpcfw_raft` on disk. Each round measures every subject before the next
+A write is complete when a majority has it, with `rpcfw.raft` on disk. Each round measures every subject before the next
 round begins. The table shows medians.
 """
 

@@ -1,4 +1,4 @@
-"""A server, or the client, of a log that `rpcfw_raft` replicates.
+"""A server, or the client, of a log that `rpcfw.raft` replicates.
 
     python -m benchmarks.consensus.ours serve FOLDER [--no-sync | --two-trips] ADDRESS ADDRESS ADDRESS
     python -m benchmarks.consensus.ours measure ADDRESS ADDRESS ADDRESS
@@ -17,9 +17,9 @@ import uvloop
 
 import rpcfw
 from benchmarks.consensus.exchange import answer_tasks, input_ends, say
+from rpcfw.raft import Member
 from rpcfw.router import ToLeader
 from rpcfw.storage import FileStorage
-from rpcfw_raft import Member
 
 RETRY_S = 0.01
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgpack
 
-from rpcfw.wire.frames import END, HEADER, HEADER_BYTES, HELLO, REPLY, REQUEST, frame
-from rpcfw.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.frames import END, HEADER, HEADER_BYTES, HELLO, REPLY, REQUEST, frame
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
 
 
 class FirstCall(asyncio.Protocol):

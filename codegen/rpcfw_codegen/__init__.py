@@ -1,6 +1,6 @@
 """The code generator of `rpcfw gen`, and the comparison of interfaces of `rpcfw check`.
 
-It reads `rpcfw.interface` and `rpcfw.errors` only, so it needs no running server.
+It reads `rpcfw._core.interface` and `rpcfw.errors` only, so it needs no running server.
 """
 
 from rpcfw_codegen.errors import CodegenError

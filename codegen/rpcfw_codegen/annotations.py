@@ -12,7 +12,7 @@ import typing
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
 
-from rpcfw.hints import is_alias
+from rpcfw._core.hints import is_alias
 from rpcfw_codegen.aliases import Alias
 from rpcfw_codegen.defaults import literal
 from rpcfw_codegen.errors import CodegenError

@@ -13,8 +13,8 @@ import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from rpcfw.hints import UnresolvedAnnotation, function_hints
-from rpcfw.interface.spec import REQUIRED, MethodSpec, Parameter
+from rpcfw._core.hints import UnresolvedAnnotation, function_hints
+from rpcfw._core.interface.spec import REQUIRED, MethodSpec, Parameter
 from rpcfw_codegen.aliases import aliases_in
 from rpcfw_codegen.annotations import annotation
 from rpcfw_codegen.defaults import is_of, literal

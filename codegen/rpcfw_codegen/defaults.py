@@ -10,7 +10,7 @@ import math
 import types
 from typing import Annotated, Any, NewType, Union, get_args, get_origin
 
-from rpcfw.hints import aliased, is_alias
+from rpcfw._core.hints import aliased, is_alias
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_paths import Homes, origin_of
 from rpcfw_codegen.names import Names

@@ -19,10 +19,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from rpcfw._core.interface.declare import spec_of
+from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
+from rpcfw._core.text.module_files import is_path, locate, root_of
 from rpcfw.errors import InterfaceError
-from rpcfw.interface.declare import spec_of
-from rpcfw.interface.spec import MethodSpec, ServiceSpec
-from rpcfw.module_files import is_path, locate, root_of
 from rpcfw_codegen.errors import CodegenError
 
 

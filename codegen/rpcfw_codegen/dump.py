@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from rpcfw._core.interface import Schema, service_schema
+from rpcfw._core.interface.schema_file import document_of
+from rpcfw._core.text.module_files import locate
 from rpcfw.errors import InterfaceError
-from rpcfw.interface import Schema, service_schema
-from rpcfw.interface.schema_file import document_of
-from rpcfw.module_files import locate
 from rpcfw_codegen.discover import (
     Interface,
     SourceModule,

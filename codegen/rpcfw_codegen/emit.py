@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from rpcfw.interface.declare import RESERVED
-from rpcfw.interface.spec import MethodSpec
+from rpcfw._core.interface.declare import RESERVED
+from rpcfw._core.interface.spec import MethodSpec
 from rpcfw_codegen.classes import Constants, ServiceClasses
 from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring

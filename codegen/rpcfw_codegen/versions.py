@@ -1,7 +1,7 @@
 """`rpcfw check OLD NEW`: the changes between two versions of interfaces, and which of them break compatibility.
 
 This module reads the schemas of both sides and formats the report. The comparison is in
-`rpcfw.interface.compatibility`.
+`rpcfw._core.interface.versions.compatibility`.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import rpcfw.interface
-from rpcfw.interface import Schema
-from rpcfw.interface.compatibility import compare_all
-from rpcfw.interface.schema_file import SchemaFileError, read_schemas
+import rpcfw._core.interface
+from rpcfw._core.interface import Schema
+from rpcfw._core.interface.schema_file import SchemaFileError, read_schemas
+from rpcfw._core.interface.versions.compatibility import compare_all
 from rpcfw_codegen.dump import as_json
 from rpcfw_codegen.errors import CodegenError
 
@@ -165,7 +165,7 @@ def _import_path() -> list[str]:
     """The import path for the child process: where this process found its packages, then PYTHONPATH."""
     own = [
         str(Path(str(module.__file__)).parents[depth])
-        for module, depth in ((rpcfw.interface, 2), (sys.modules[__name__], 1))
+        for module, depth in ((rpcfw._core.interface, 3), (sys.modules[__name__], 1))
     ]
     return list(dict.fromkeys([*own, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]))
 

@@ -20,7 +20,7 @@ from examples.transactions.contract import HistoryEntry, Status
 from examples.transactions.coordinator import Coordinator
 from examples.transactions.log import Superseded
 from examples.transactions.machine import Outcome
-from rpcfw_raft import Member
+from rpcfw.raft import Member
 
 LOOK_S = 0.05
 """How often it looks whether it is elected."""

@@ -20,7 +20,7 @@ import rpcfw
 from examples.transactions.contract import Epoch, HistoryEntry
 from examples.transactions.log import MOST_ENTRIES, PRUNED_AT_ONCE, Superseded
 from examples.transactions.machine import Event, State
-from rpcfw_raft import Member, UnknownCommand
+from rpcfw.raft import Member, UnknownCommand
 
 MOST_BYTES = 256 * 1024
 """Of changes in one command; a single change may be larger, up to the member's ``max_command_bytes``."""
@@ -164,12 +164,12 @@ class LogMachine:
             self.past[gid] = msgspec.msgpack.encode(short)
 
     def save(self) -> bytes:
-        """See `rpcfw_raft.StateMachine`."""
+        """See `rpcfw.raft.StateMachine`."""
         saved = _Saved(FORMAT, self.id, self.epoch, self.written, self.open, self.over, self.past)
         return msgspec.msgpack.encode(saved)
 
     def load(self, state: bytes) -> None:
-        """See `rpcfw_raft.StateMachine`. Raises ValueError for what a newer version wrote."""
+        """See `rpcfw.raft.StateMachine`. Raises ValueError for what a newer version wrote."""
         saved = msgspec.msgpack.decode(state, type=_Saved)
         if saved.format > FORMAT:
             raise ValueError(f"format {saved.format} of the log of transactions is newer than this version")

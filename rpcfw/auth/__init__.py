@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
+from rpcfw._core.principal import NOBODY, Principal
 from rpcfw.auth.bearer import BearerToken, Token
 from rpcfw.auth.certificates import ClientCertificates
 from rpcfw.auth.credentials import bearer_token, refused
@@ -9,7 +10,6 @@ from rpcfw.auth.login import Authenticator, Login
 from rpcfw.auth.on_behalf import OnBehalf, on_behalf_of
 from rpcfw.auth.rules import AccessRule, public, requires
 from rpcfw.auth.static_tokens import StaticTokens, hash_token
-from rpcfw.principal import NOBODY, Principal
 
 if TYPE_CHECKING:
     from rpcfw.auth.jwt_tokens import JwtTokens

@@ -15,15 +15,15 @@ from typing import Any, Final
 
 import msgspec
 
-from rpcfw.argument_checks import check_number
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.interface import CallKind
+from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.runtime.clock import wall_clock
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.refreshed import Refreshed
-from rpcfw.call import Call, Handler
-from rpcfw.clock import wall_clock
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import CallKind
-from rpcfw.items import WatchedItems, through
-from rpcfw.metadata import pack_metadata
 
 _REFUSED_S: Final = 10.0
 """The least time between two replacements of refused tokens."""

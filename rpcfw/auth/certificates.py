@@ -7,9 +7,9 @@ import ssl
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from rpcfw.argument_checks import check_mapping
-from rpcfw.call import Call
-from rpcfw.principal import Principal
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_mapping
+from rpcfw._core.principal import Principal
 
 
 class ClientCertificates:

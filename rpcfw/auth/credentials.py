@@ -7,10 +7,10 @@ import hashlib
 import secrets
 from typing import Final, NamedTuple
 
-from rpcfw.call import Call
+from rpcfw._core.call import Call
+from rpcfw._core.metadata import unpack_metadata
+from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import Code, RpcError
-from rpcfw.metadata import unpack_metadata
-from rpcfw.principal import ON_BEHALF_OF
 
 _MAX_CACHED: Final = 4096
 """Longer metadata and tokens are read anew for each call, since strangers can send any number of them."""

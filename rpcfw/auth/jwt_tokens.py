@@ -14,15 +14,15 @@ from typing import Any, Final
 
 import jwt
 
-from rpcfw.argument_checks import check_number
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.principal import Principal
+from rpcfw._core.runtime.clock import wall_clock
 from rpcfw.auth.credentials import bearer_token, refused, token_hash
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.keys import Key, VerifyingKey, check_algorithms, read_keys
 from rpcfw.auth.refreshed import Refreshed
-from rpcfw.call import Call
-from rpcfw.clock import wall_clock
 from rpcfw.errors import RpcError
-from rpcfw.principal import Principal
 
 KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
 """Keys, a file that contains them, or a function that gets them."""

@@ -6,13 +6,13 @@ import json
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, ClassVar, Final
 
-from rpcfw.argument_checks import check_function, check_instance, check_text
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_function, check_instance, check_text
+from rpcfw._core.interface import Marker, MethodSpec, names_of_extensions, spec_of
+from rpcfw._core.principal import NOBODY, ON_BEHALF_OF, Principal
 from rpcfw.auth.credentials import credentials_of, refused
 from rpcfw.auth.rules import AccessRule
-from rpcfw.call import Call, Handler
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import Marker, MethodSpec, names_of_extensions, spec_of
-from rpcfw.principal import NOBODY, ON_BEHALF_OF, Principal
 
 Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
 """Identifies the caller: returns a principal, or None if the call has no credentials of this kind.

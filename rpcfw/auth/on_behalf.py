@@ -6,8 +6,8 @@ import json
 from collections.abc import Awaitable
 from typing import Any
 
-from rpcfw.call import Call, Handler, serving
-from rpcfw.principal import ON_BEHALF_OF, Principal
+from rpcfw._core.call import Call, Handler, serving
+from rpcfw._core.principal import ON_BEHALF_OF, Principal
 
 
 class OnBehalf:

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
-from rpcfw.call import Call, detached
+from rpcfw._core.call import Call, detached
+from rpcfw._core.interface import is_async
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import is_async
-from rpcfw.rng import new_rng
 
 logger = logging.getLogger("rpcfw.auth")
 

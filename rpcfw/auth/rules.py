@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from rpcfw._core.interface import Marker
 from rpcfw.errors import InterfaceError
-from rpcfw.interface import Marker
 
 
 class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)"):

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from rpcfw.argument_checks import check_mapping
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_mapping
+from rpcfw._core.principal import Principal
+from rpcfw._core.text.text_input import TextError, json_of, text_of
 from rpcfw.auth.credentials import bearer_token, keyed, token_hash
 from rpcfw.auth.followed_file import FollowedFile
-from rpcfw.call import Call
-from rpcfw.principal import Principal
-from rpcfw.text_input import TextError, json_of, text_of
 
 _HASHED = "sha256:"
 _HASH_BYTES = 32

@@ -1,4 +1,4 @@
-"""Client-side load balancing, one policy per file. No I/O; which nodes may be picked is decided in `rpcfw.cluster`."""
+"""Client-side load balancing, one policy per file. No I/O; the cluster decides which nodes may be picked."""
 
 from rpcfw.balancer.consistent_hash import ConsistentHash, IpHash
 from rpcfw.balancer.keys import Key, by_argument, by_metadata

@@ -15,10 +15,10 @@ import struct
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 
-from rpcfw.argument_checks import check_function, check_number, check_text
+from rpcfw._core.call import Call, serving
+from rpcfw._core.checks.arguments import check_function, check_number, check_text
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call, serving
-from rpcfw.rng import new_rng
 
 BOUND = 1.25
 FLOOR = 8

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.argument_checks import check_text
-from rpcfw.call import Call
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_text
 
 Key = Callable[[Call], bytes | None]
 """Returns the key of a call, or None without one. It must be the same in every process."""

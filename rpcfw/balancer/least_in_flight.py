@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
+from rpcfw._core.call import Call
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import Node, pick_weighted
-from rpcfw.call import Call
-from rpcfw.rng import new_rng
 
 
 class LeastInFlight:

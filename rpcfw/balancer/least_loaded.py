@@ -11,10 +11,10 @@ import math
 import random
 from collections.abc import Sequence
 
-from rpcfw.argument_checks import check_number
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
-from rpcfw.rng import new_rng
 
 LAG_S = 0.01
 

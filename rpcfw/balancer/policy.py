@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from typing import Protocol, runtime_checkable
 
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.balancer.statistics import Statistics
-from rpcfw.call import Call, Handler
-from rpcfw.endpoint import Endpoint
 
 
 class Node(Protocol):

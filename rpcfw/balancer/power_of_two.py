@@ -12,12 +12,12 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from rpcfw.argument_checks import check_number
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.speedups import better_of
 from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time
 from rpcfw.balancer.statistics import Statistics
-from rpcfw.call import Call
-from rpcfw.core import better_of
-from rpcfw.rng import new_rng
 
 FORCE_S = 3.0
 _MAX_DOUBLINGS = 10

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
 
 _MAX_SERVICES = 1024
 _PATIENCE = 8

@@ -10,9 +10,9 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
+from rpcfw._core.call import Call
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time, pick_weighted
-from rpcfw.call import Call
-from rpcfw.rng import new_rng
 
 REFRESH_S = 0.1
 """How long a mean is used before it is computed again."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
 
 GENERATION = 1024
 """Number of picks in a generation. Nodes that were not given for two generations lose their credit."""

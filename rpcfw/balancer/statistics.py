@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from rpcfw.core import NodeLoad, plain
-from rpcfw.core.state import state_of
+from rpcfw._core.speedups import NodeLoad, plain
+from rpcfw._core.speedups.state import state_of
 
 DECAY_S = 1.0
 _exp = math.exp

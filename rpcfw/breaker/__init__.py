@@ -1,4 +1,4 @@
-"""Circuit breakers, one policy per file. No I/O, no clock; `rpcfw.cluster` has one for each node or method."""
+"""Circuit breakers, one policy per file. No I/O, no clock; `_client.cluster` has one for each node or method."""
 
 from rpcfw.breaker.adaptive_throttle import Adaptive, AdaptiveThrottle
 from rpcfw.breaker.circuit import Recovery

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 import random
 
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.breaker.policy import Listener, State
 from rpcfw.breaker.window import BUCKETS, SecondsWindow
-from rpcfw.rng import new_rng
 
 
 class AdaptiveThrottle:

@@ -10,8 +10,8 @@ import dataclasses
 import math
 import random
 
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.breaker.policy import Listener, State
-from rpcfw.rng import new_rng
 
 _MAX_DOUBLINGS = 60
 

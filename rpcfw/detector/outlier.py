@@ -1,7 +1,7 @@
 """Outlier ejection: which nodes are so much worse than the others that they should get no calls for a while.
 
 Failures in a row, success rates and growing times are those of gRPC's proposal A50 and Envoy's outlier detection; the
-panic mode is Finagle's. It only decides: `rpcfw.cluster` keeps calls away from ejected nodes.
+panic mode is Finagle's. It only decides: `_client.cluster` keeps calls away from ejected nodes.
 """
 
 from __future__ import annotations

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import enum
 
-from rpcfw.call import Call
+from rpcfw._core.call import Call
+from rpcfw._core.metadata import Metadata, unpack_metadata
 from rpcfw.errors import RpcError
-from rpcfw.metadata import Metadata, unpack_metadata
 
 PRIORITY = ":priority"
 """The name of the metadata entry, whose value is ``critical``, ``normal`` or ``sheddable``."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from rpcfw.call import Call
+from rpcfw._core.call import Call
 from rpcfw.errors import Code, RpcError
 
 _EARLY = 0.05

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from rpcfw.argument_checks import check_instance, check_number
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_instance, check_number
+from rpcfw._core.interface import CallKind
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import CallKind
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.gradient import Gradient
 from rpcfw.limiter.lag import LagMeter

@@ -11,14 +11,14 @@ from typing import Final
 
 import msgspec
 
-from rpcfw.call import Call
-from rpcfw.call_keys import KEY, MEMORY, SPAN
-from rpcfw.call_route import CallRoute
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.call import Call
+from rpcfw._core.call_route import CallRoute
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
+from rpcfw._core.interface import CallKind, MethodSpec
+from rpcfw._core.metadata import pack_metadata
 from rpcfw.errors import Code, Origin, Redirect, RpcError
-from rpcfw.interface import CallKind, MethodSpec
 from rpcfw.limiter.budget import RetryBudget
-from rpcfw.metadata import pack_metadata
 from rpcfw.middleware.repeated_streams import RepeatableSource
 
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)

@@ -11,11 +11,11 @@ from typing import Any, Literal
 
 import msgspec
 
-from rpcfw.argument_checks import check_text
-from rpcfw.call import Call, Handler
-from rpcfw.call_route import CallRoute, Outcomes
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.call_route import CallRoute, Outcomes
+from rpcfw._core.checks.arguments import check_text
+from rpcfw._core.interface import CallKind
 from rpcfw.errors import Code, Origin, RpcError
-from rpcfw.interface import CallKind
 
 _TOLD = 5
 """Number of failures in the message. The details have all of them."""

@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from rpcfw.argument_checks import check_mapping, check_number
-from rpcfw.call import Call, Handler
-from rpcfw.items import WatchedItems, through
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_mapping, check_number
+from rpcfw._core.items import WatchedItems, through
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal

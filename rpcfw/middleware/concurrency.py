@@ -7,10 +7,10 @@ import contextlib
 import math
 from typing import Any
 
-from rpcfw.argument_checks import check_number
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.items import WatchedItems, through
 from rpcfw.errors import RpcError
-from rpcfw.items import WatchedItems, through
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import refusal

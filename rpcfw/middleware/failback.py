@@ -15,11 +15,11 @@ from typing import Any, Self
 
 import msgspec
 
-from rpcfw.argument_checks import check_number
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.interface import CallKind
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import CallKind
-from rpcfw.rng import new_rng
 
 logger = logging.getLogger("rpcfw")
 

@@ -12,9 +12,9 @@ import math
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.items import WatchedItems, through
 from rpcfw.errors import RpcError
-from rpcfw.items import WatchedItems, through
 
 logger = logging.getLogger("rpcfw")
 

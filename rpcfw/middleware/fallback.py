@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from typing import Any
 
-from rpcfw.argument_checks import check_function, check_mapping
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_function, check_mapping
+from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import CallKind, MethodSpec
 
 DEGRADED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
 """The codes of an unhealthy service. All others are due to the call."""

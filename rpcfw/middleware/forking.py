@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from rpcfw.argument_checks import check_number
-from rpcfw.call import Call, Handler
-from rpcfw.interface import CallKind
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.interface import CallKind
 from rpcfw.middleware.race import Race, with_route
 
 

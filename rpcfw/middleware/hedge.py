@@ -11,10 +11,10 @@ import functools
 import math
 from typing import Any
 
-from rpcfw.argument_checks import check_instance, check_number
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_instance, check_number
+from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw.errors import Code, Origin, RpcError
-from rpcfw.interface import CallKind, MethodSpec
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.limiter.durations import Durations
 from rpcfw.middleware.race import Race, with_route

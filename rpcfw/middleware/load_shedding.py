@@ -10,8 +10,8 @@ import asyncio
 import math
 from typing import Any
 
-from rpcfw.call import Call, Handler
-from rpcfw.interface import CallKind
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.interface import CallKind
 from rpcfw.limiter.durations import Durations
 from rpcfw.limiter.refusal import has_run_out, refusal
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rpcfw.argument_checks import check_instance
-from rpcfw.call import Handler
+from rpcfw._core.call import Handler
+from rpcfw._core.checks.arguments import check_instance
+from rpcfw._core.metadata import NO_METADATA
 from rpcfw.limiter.priority import PRIORITY, Priority
-from rpcfw.metadata import NO_METADATA
 from rpcfw.middleware.propagate import propagating
 
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.argument_checks import check_text
-from rpcfw.call import Call, Handler, serving
+from rpcfw._core.call import Call, Handler, serving
+from rpcfw._core.checks.arguments import check_text
+from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
+from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import RpcError
-from rpcfw.metadata import NO_METADATA, Metadata, pack_metadata, unpack_metadata
-from rpcfw.principal import ON_BEHALF_OF
 
 
 class Propagate:

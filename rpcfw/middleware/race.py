@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.call import Call, Handler
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.call_route import CallRoute
 from rpcfw.errors import RpcError
 
 Task = asyncio.Task[Any]

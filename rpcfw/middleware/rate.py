@@ -7,8 +7,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from rpcfw.argument_checks import check_function, check_number
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.arguments import check_function, check_number
 from rpcfw.limiter.refusal import refusal
 from rpcfw.limiter.token_bucket import TokenBucket
 

@@ -8,9 +8,9 @@ from typing import Any, Protocol, Self
 
 import msgspec
 
-from rpcfw.call import Call, Handler
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.items import Batch, batches_of, is_cancel_safe
 from rpcfw.errors import RpcError
-from rpcfw.items import Batch, batches_of, is_cancel_safe
 
 
 class MoreAttempts(Protocol):

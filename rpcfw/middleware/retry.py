@@ -15,15 +15,15 @@ from collections.abc import Awaitable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from rpcfw.call import Call, Handler, Recover, retryable
-from rpcfw.core.choice import calls
+from rpcfw._core.call import Call, Handler, Recover, retryable
+from rpcfw._core.interface import CallKind
+from rpcfw._core.items import Items
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.speedups.choice import calls
 from rpcfw.errors import RpcError
-from rpcfw.interface import CallKind
-from rpcfw.items import Items
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware.attempts import Attempts, RetryRules
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
-from rpcfw.rng import new_rng
 
 _UNARY = CallKind.UNARY
 _GIVES_KEYS = "gives_keys"

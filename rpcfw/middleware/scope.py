@@ -6,9 +6,9 @@ import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from rpcfw.argument_checks import check_middleware, shown
-from rpcfw.call import Call, Handler, Middleware, chain
-from rpcfw.interface import Marker, MethodSpec, names_of_extensions, specs_of
+from rpcfw._core.call import Call, Handler, Middleware, chain
+from rpcfw._core.checks.arguments import check_middleware, shown
+from rpcfw._core.interface import Marker, MethodSpec, names_of_extensions, specs_of
 
 _MAX_METHODS = 4096
 

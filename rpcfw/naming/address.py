@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from urllib.parse import unquote
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.naming.interface import DEFAULT_PORT
 from rpcfw.registry.remote import TIMEOUT_S, seconds, split_options
 

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from rpcfw.interface import idempotent, service
+from rpcfw._core.interface import idempotent, service
 
 REGISTRY = "rpcfw.Registry"
 DEFAULT_PORT = 7400

@@ -14,19 +14,19 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from rpcfw.call import Middleware
-from rpcfw.client import DEFAULT_TIMEOUT_S, Client
-from rpcfw.connection.options import ConnectionOptions
-from rpcfw.endpoint import Endpoint
+from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
+from rpcfw._core.call import Middleware
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import ServiceSpec, spec_of
+from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._server.server import Server
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import ServiceSpec, spec_of
 from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry
 from rpcfw.naming.interface import Answer, Bound
 from rpcfw.naming.limits import MAX_NAME, check_words
 from rpcfw.naming.registry import NamingRegistry
 from rpcfw.registry.registration import Registration, from_network
-from rpcfw.server import Server
 from rpcfw.transport import Transport
 
 S = TypeVar("S")

@@ -15,9 +15,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
-from rpcfw.client import Client
-from rpcfw.connection.options import ConnectionOptions
-from rpcfw.endpoint import Endpoint
+from rpcfw._client.client import Client
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry, DesiredState
@@ -25,12 +27,10 @@ from rpcfw.naming.interface import NameService, Refusal
 from rpcfw.naming.replica import RegistryReplica
 from rpcfw.naming.view import Entries
 from rpcfw.naming.watched_services import WatchedServices
-from rpcfw.notifier import Notifier
 from rpcfw.registry import Registration
 from rpcfw.registry.lease_keeper import LEAVING_S
 from rpcfw.registry.remote import TIMEOUT_S, Problems, bytes_of
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.rng import new_rng
 from rpcfw.transport import Transport
 
 log = logging.getLogger("rpcfw.registry")

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
-from rpcfw.client import Client
+from rpcfw._client.client import Client
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
 from rpcfw.naming.desired_state import DesiredState

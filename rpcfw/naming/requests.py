@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from rpcfw.call import serving
+from rpcfw._core.call import serving
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.entries import NameEntry
 from rpcfw.naming.interface import Bound, Claim

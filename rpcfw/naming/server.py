@@ -11,7 +11,10 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._server.server import Limits, Server
+from rpcfw._server.server import serve as serve_service
 from rpcfw.naming.interface import (
     DEFAULT_PORT,
     LEASE_S,
@@ -27,9 +30,6 @@ from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.requests import bound, check_lease, checked, client_of_call
 from rpcfw.naming.streams import RegistryStatus, Streams
 from rpcfw.naming.table import LeaseTable
-from rpcfw.rng import new_rng
-from rpcfw.server import Limits, Server
-from rpcfw.server import serve as serve_service
 from rpcfw.transport import Transport
 
 _PAUSE_S = 0.2

@@ -11,12 +11,12 @@ import dataclasses
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 
+from rpcfw._core.runtime.notifier import KeyedNotifier
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Snapshot, Terms
 from rpcfw.naming.limits import MAX_NAME, RegistryLimits, check_words
 from rpcfw.naming.requests import client_of_call
 from rpcfw.naming.table import LeaseTable
-from rpcfw.notifier import KeyedNotifier
 
 _GAP_S = 0.05
 """The shortest time between two snapshots of one watch: when a hundred servers start at once, a few are enough."""

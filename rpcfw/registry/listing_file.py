@@ -13,8 +13,8 @@ import tomllib
 from collections.abc import Mapping
 from typing import Any
 
+from rpcfw._core.text.text_input import TextError, hint_at, json_of, text_of
 from rpcfw.registry.listing import ENTRY_MEMBERS, Listing, ListingError
-from rpcfw.text_input import TextError, hint_at, json_of, text_of
 
 MAX_FILE_BYTES = 1 << 20
 """The largest file that is read."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from rpcfw.endpoint import SCHEMES, plain_url, without_password
+from rpcfw._core.endpoint import SCHEMES, plain_url, without_password
 from rpcfw.registry.policy import Registry
 
 if TYPE_CHECKING:

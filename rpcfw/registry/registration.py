@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 
 MAX_REGISTRATION_BYTES = 4096
 """The longest registration that is accepted from a registry, as JSON."""

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterable
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
-from rpcfw.endpoint import without_password
+from rpcfw._core.endpoint import without_password
 from rpcfw.registry.registration import Registration, from_network
 
 log = logging.getLogger("rpcfw.registry")

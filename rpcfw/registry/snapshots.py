@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable
 
-from rpcfw.notifier import KeyedNotifier
+from rpcfw._core.runtime.notifier import KeyedNotifier
 from rpcfw.registry.registration import Registration
 
 log = logging.getLogger("rpcfw.registry")

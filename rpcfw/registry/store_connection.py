@@ -10,7 +10,7 @@ import os
 import ssl
 from collections.abc import Iterator, Mapping
 
-from rpcfw.endpoint import without_password
+from rpcfw._core.endpoint import without_password
 
 TLS_OPTIONS = ("ca", "cert", "key")
 _OTHER_NAME = frozenset({62, 64})

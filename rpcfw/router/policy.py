@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
 
 
 class Router(Protocol):

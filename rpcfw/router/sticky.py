@@ -10,11 +10,11 @@ import random
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 
-from rpcfw.argument_checks import check_function, check_number
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_function, check_number
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.keys import Key
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
-from rpcfw.rng import new_rng
 from rpcfw.router.derived import Derived
 
 MAX_KEYS = 10_000

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from heapq import nsmallest
 
-from rpcfw.argument_checks import check_number, check_text
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_number, check_text
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
 from rpcfw.router.derived import Derived, weighted
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from rpcfw.argument_checks import check_text
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_text
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
 from rpcfw.router.derived import Derived, weighted
 
 

@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from itertools import accumulate
 
-from rpcfw.argument_checks import check_function, check_mapping, check_number, check_text
+from rpcfw._core.call import Call
+from rpcfw._core.call_route import CallRoute
+from rpcfw._core.checks.arguments import check_function, check_mapping, check_number, check_text
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.keys import Key
 from rpcfw.balancer.policy import Node
-from rpcfw.call import Call
-from rpcfw.call_route import CallRoute
-from rpcfw.rng import new_rng
 from rpcfw.router.derived import Derived, weighted
 
 _MAX_PARTS = 4

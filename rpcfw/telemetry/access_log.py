@@ -15,14 +15,14 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from rpcfw.argument_checks import check_number
-from rpcfw.call import Call, serving
-from rpcfw.dispatcher import ServerContext
+from rpcfw._core.call import Call, serving
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.metadata import unpack_metadata
+from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.printable import as_line
+from rpcfw._protocols.dispatcher import ServerContext
 from rpcfw.errors import RpcError
-from rpcfw.metadata import unpack_metadata
-from rpcfw.observer import ObservedCall, Observer, RefusedRequest, Side
-from rpcfw.printable import as_line
-from rpcfw.rng import new_rng
 from rpcfw.telemetry.outcomes import FAULTS, OK, declared_name
 from rpcfw.telemetry.trace_ids import trace_of
 

@@ -10,9 +10,9 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
+from rpcfw._core.interface import CallKind, MethodSpec
+from rpcfw._core.observers.observer import CallCounter, ObservedCall, Observer, RefusedRequest, Side
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import CallKind, MethodSpec
-from rpcfw.observer import CallCounter, ObservedCall, Observer, RefusedRequest, Side
 from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind, Point
 from rpcfw.telemetry.outcomes import OK, OTHER, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import service_of

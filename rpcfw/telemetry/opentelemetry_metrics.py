@@ -24,7 +24,7 @@ from opentelemetry.sdk.metrics.export import (
 )
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from rpcfw.observer import Observer
+from rpcfw._core.observers.observer import Observer
 from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind
 from rpcfw.telemetry.outcomes import SCHEMA_URL
 from rpcfw.telemetry.store import MetricStore

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.observers.observer import Side
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import MethodSpec
-from rpcfw.observer import Side
 
 SCHEMA_URL = "https://opentelemetry.io/schemas/1.45.0"
 """The version of the conventions that the names follow."""

@@ -6,11 +6,11 @@ import weakref
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from rpcfw._client.client import Client
+from rpcfw._client.cluster.events import EventKind
+from rpcfw._client.cluster.node import Node
+from rpcfw._server.server import Server
 from rpcfw.breaker import State
-from rpcfw.client import Client
-from rpcfw.cluster.events import EventKind
-from rpcfw.cluster.node import Node
-from rpcfw.server import Server
 from rpcfw.telemetry.measurement import Measurement, MetricKind, Point
 
 

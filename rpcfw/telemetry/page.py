@@ -14,7 +14,7 @@ from prometheus_client.core import Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from rpcfw.page_server import PageServer
+from rpcfw._protocols.http.page_server import PageServer
 
 if TYPE_CHECKING:
     from aiohttp import web

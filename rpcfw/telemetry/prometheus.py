@@ -19,7 +19,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from rpcfw.observer import Observer
+from rpcfw._core.observers.observer import Observer
 from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind
 from rpcfw.telemetry.store import MetricStore
 

@@ -6,9 +6,9 @@ import contextlib
 import weakref
 from collections.abc import Iterator, Mapping
 
-from rpcfw.client import Client
-from rpcfw.observer import Observer, Side
-from rpcfw.server import Server
+from rpcfw._client.client import Client
+from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._server.server import Server
 from rpcfw.telemetry.calls import CallMetrics
 from rpcfw.telemetry.measurement import Measurement
 from rpcfw.telemetry.owners import Owners

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 
-from rpcfw.client import Client
-from rpcfw.cluster.node import Node
+from rpcfw._client.client import Client
+from rpcfw._client.cluster.node import Node
 
 Attributes = Mapping[str, str | int]
 

@@ -30,14 +30,14 @@ from opentelemetry.trace import (
     TracerProvider,
 )
 
-from rpcfw.argument_checks import check_number
-from rpcfw.call import Call
-from rpcfw.client import Client
-from rpcfw.core import SkippedCalls
+from rpcfw._client.client import Client
+from rpcfw._core.call import Call
+from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.observers.observer import ObservedCall, Observer, Side
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.speedups import SkippedCalls
 from rpcfw.errors import Code, RpcError
-from rpcfw.metadata import pack_metadata
-from rpcfw.observer import ObservedCall, Observer, Side
-from rpcfw.rng import new_rng
 from rpcfw.telemetry.outcomes import OK, SCHEMA_URL, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import Attributes, peer_of, service_of, target_of
 from rpcfw.telemetry.unsampled import (

@@ -18,7 +18,7 @@ from opentelemetry.trace import (
     set_span_in_context,
 )
 
-from rpcfw.metadata import pack_metadata, unpack_metadata
+from rpcfw._core.metadata import pack_metadata, unpack_metadata
 
 _VALUE_BYTES = 55
 HEAD = b"\xabtraceparent\xd9" + bytes([_VALUE_BYTES])

@@ -5,24 +5,24 @@ waiting takes no time. `History` and the checkers tell whether the results that 
 of rpcfw imports this package.
 """
 
-from rpcfw.testing.clock import current_host
-from rpcfw.testing.conditions import Conditions, Latency
-from rpcfw.testing.disk import Disk, SimFile
-from rpcfw.testing.disk_conditions import DiskConditions, DiskOperation
-from rpcfw.testing.guard import unguarded
-from rpcfw.testing.history import History, Operation
-from rpcfw.testing.host import Crashed, Host
-from rpcfw.testing.linearizability import check_kv, check_linearizable
-from rpcfw.testing.list_append import check_list_append
-from rpcfw.testing.loop import DeadlockError, SimLoop, Stuck, run
-from rpcfw.testing.nemesis import Nemesis
-from rpcfw.testing.ordering import Model
-from rpcfw.testing.refusals import RealIOError, Unsimulated
-from rpcfw.testing.register import Register
-from rpcfw.testing.schedule import Fault, Schedule, random_schedule
-from rpcfw.testing.shrinking import shrink
-from rpcfw.testing.simulation import Simulation, simulate
-from rpcfw.testing.storage import SimStorage
+from rpcfw.testing._checkers.history import History, Operation
+from rpcfw.testing._checkers.linearizability import check_kv, check_linearizable
+from rpcfw.testing._checkers.list_append import check_list_append
+from rpcfw.testing._checkers.ordering import Model
+from rpcfw.testing._checkers.register import Register
+from rpcfw.testing._disk.conditions import DiskConditions, DiskOperation
+from rpcfw.testing._disk.disk import Disk, SimFile
+from rpcfw.testing._disk.storage import SimStorage
+from rpcfw.testing._faults.nemesis import Nemesis
+from rpcfw.testing._faults.schedule import Fault, Schedule, random_schedule
+from rpcfw.testing._faults.shrinking import shrink
+from rpcfw.testing._host import Crashed, Host
+from rpcfw.testing._loop.clock import current_host
+from rpcfw.testing._loop.guard import unguarded
+from rpcfw.testing._loop.loop import DeadlockError, SimLoop, Stuck, run
+from rpcfw.testing._loop.refusals import RealIOError, Unsimulated
+from rpcfw.testing._network.conditions import Conditions, Latency
+from rpcfw.testing._simulation import Simulation, simulate
 
 __all__ = [
     "Conditions",

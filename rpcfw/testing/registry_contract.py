@@ -18,9 +18,9 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code
-from rpcfw.testing.registry_expectations import (
+from rpcfw.testing._registry.expectations import (
     Watch,
     ended,
     ensure,
@@ -32,8 +32,8 @@ from rpcfw.testing.registry_expectations import (
     tasks_here,
     watching,
 )
-from rpcfw.testing.registry_failures import LEASES, OUTAGES
-from rpcfw.testing.registry_places import (
+from rpcfw.testing._registry.failures import LEASES, OUTAGES
+from rpcfw.testing._registry.places import (
     ORDERS,
     STOCK,
     Check,

@@ -25,8 +25,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from rpcfw.testing.scenario import ScenarioError, SeedOutcome, find, play
-from rpcfw.testing.virtual import steady_garbage
+from rpcfw.testing._loop.virtual import steady_garbage
+from rpcfw.testing._scenario import ScenarioError, SeedOutcome, find, play
 
 __all__ = ["Different", "Sweep", "check_same"]
 

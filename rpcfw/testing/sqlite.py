@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, TypeAlias
 
-from rpcfw.testing.disk import Disk
-from rpcfw.testing.sqlite_vfs import DiskVFS, apsw
+from rpcfw.testing._disk.disk import Disk
+from rpcfw.testing._disk.sqlite_vfs import DiskVFS, apsw
 
 __all__ = ["Connection", "Cursor", "DiskVFS", "connect"]
 

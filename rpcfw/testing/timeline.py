@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from rpcfw.testing.trace import LOST, RECEIVE, SEND, Detail, Event, Trace
+from rpcfw.testing._loop.trace import LOST, RECEIVE, SEND, Detail, Event, Trace
 
 __all__ = ["Arrow", "arrows_of", "as_html", "as_text", "hosts_of"]
 

@@ -15,7 +15,7 @@ import ssl
 from pathlib import Path
 from typing import Any, Literal
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.link import Link
 from rpcfw.transport.pem import pem_problem
 from rpcfw.transport.tls_objects import AlertingHandshake, TlsObject

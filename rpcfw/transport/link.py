@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 
 Receiver = asyncio.BufferedProtocol
 """Receives the events of a link: connection_made(link), get_buffer / buffer_updated, pause_writing / resume_writing,

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from types import MappingProxyType
 from typing import Any, Self
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.acceptor import Acceptor, accepts_by_itself
 from rpcfw.transport.failure import unlistenable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory

@@ -12,7 +12,7 @@ import ssl
 from types import MappingProxyType
 from typing import Self
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.certificates import TLS_LABELS, FollowingContext, TlsConfig
 from rpcfw.transport.failure import unreachable

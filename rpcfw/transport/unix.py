@@ -13,7 +13,7 @@ import stat
 import sys
 from contextlib import suppress
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.acceptor import Acceptor
 from rpcfw.transport.failure import unlistenable, unreachable

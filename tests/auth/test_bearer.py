@@ -13,7 +13,7 @@ import pytest
 import rpcfw
 from rpcfw.auth import BearerToken, Login, Token, bearer_token, refused
 from tests.auth.shop import ADA, BOB, Orders, served, static_login
-from tests.calls.virtual import virtual_time
+from tests.protocols.calls.virtual import virtual_time
 
 METHOD = rpcfw.spec_of(Orders).methods["get"]
 START = 1_800_000_000.0

@@ -10,6 +10,7 @@ import pytest
 import trustme
 
 import rpcfw
+from rpcfw._core.reflection import Reflection
 from rpcfw.auth import (
     BearerToken,
     ClientCertificates,
@@ -22,7 +23,6 @@ from rpcfw.auth import (
 )
 from rpcfw.health import Health
 from rpcfw.middleware import Propagate, only_for
-from rpcfw.reflection import Reflection
 from tests.auth.shop import ADA, BOB, Orders, served, static_login
 
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import rpcfw
+from rpcfw._core.observers.observer import Side
 from rpcfw.auth import BearerToken, Login
 from rpcfw.middleware import IdempotencyCache, only_for
-from rpcfw.observer import Side
 from tests.auth.shop import ADA, BOB, Orders, static_login
 
 

@@ -15,7 +15,7 @@ from rpcfw.health import Health
 from rpcfw.middleware import Hedge
 from rpcfw.transport import default_transports
 from tests.auth.shop import BOB, Orders, static_login
-from tests.calls.virtual import virtual_time
+from tests.protocols.calls.virtual import virtual_time
 
 
 @dataclasses.dataclass

@@ -4,8 +4,8 @@ import asyncio
 from typing import Any
 
 import rpcfw
+from rpcfw._protocols.dispatcher import ServerContext
 from rpcfw.auth import Login, public, refused, requires
-from rpcfw.dispatcher import ServerContext
 from tests.auth.shop import BOB, static_login
 
 

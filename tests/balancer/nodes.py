@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 import rpcfw
+from rpcfw._core.call import Call, enter_call
+from rpcfw._core.call_route import CallRoute
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.metadata import Metadata, pack_metadata
 from rpcfw.balancer import Balancer, Node, Statistics
-from rpcfw.call import Call, enter_call
-from rpcfw.call_route import CallRoute
-from rpcfw.endpoint import Endpoint
-from rpcfw.metadata import Metadata, pack_metadata
 
 T = TypeVar("T")
 

@@ -12,8 +12,8 @@ from typing import Any
 import pydantic
 import pytest
 
+from rpcfw._core.call import Call
 from rpcfw.balancer import by_argument, by_metadata
-from rpcfw.call import Call
 from tests.balancer.nodes import METHODS, PLAIN, keyed, plain
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rpcfw import core
+from rpcfw._core import speedups as core
 from rpcfw.balancer import Statistics
 from tests.balancer.nodes import FakeNode
 

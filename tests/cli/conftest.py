@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from rpcfw.cli.main import app
+from rpcfw._cli.main import app
 
 RPCFW = [sys.executable, "-m", "rpcfw"]
 TIMEOUT_S = 40.0

@@ -61,7 +61,7 @@ def test_when_nobody_is_at_the_default_it_is_said_how_to_name_another(
     rpcfw: Rpcfw, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nobody = f"unix://{folder}/nobody.sock"
-    monkeypatch.setattr("rpcfw.cli.access.DEFAULT_ENDPOINT", nobody)
+    monkeypatch.setattr("rpcfw._cli.access.DEFAULT_ENDPOINT", nobody)
     done = rpcfw("list")
     assert done.code == 3
     assert done.err.endswith("; name a server with -e URL\n")

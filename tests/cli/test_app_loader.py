@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import rpcfw
-from rpcfw.cli.app_loader import load, load_to_serve, opened
-from rpcfw.cli.notation import DEFAULT_ENDPOINT
-from rpcfw.cli.output import CommandError
+from rpcfw._cli.notation import DEFAULT_ENDPOINT
+from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve.app_loader import load, load_to_serve, opened
 from tests.cli.conftest import Rpcfw
 
 MODULE = """

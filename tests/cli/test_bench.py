@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from rpcfw.cli.bench import _so_far
-from rpcfw.cli.generator import BenchTarget
-from rpcfw.cli.load import Plan
-from rpcfw.cli.report import BenchReport
-from rpcfw.cli.results import Results
+from rpcfw._cli.bench.command import _so_far
+from rpcfw._cli.bench.generator import BenchTarget
+from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.report import BenchReport
+from rpcfw._cli.bench.results import Results
 from tests.cli.conftest import Done, Rpcfw, Start, processes
 
 COUNTER = """

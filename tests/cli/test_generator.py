@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 import rpcfw
-from rpcfw.cli.generator import GRACE_S, BenchTarget, Generator
-from rpcfw.cli.load import Plan
-from rpcfw.cli.results import Results
-from rpcfw.client import DEFAULT_TIMEOUT_S
-from rpcfw.interface import service_schema
+from rpcfw._cli.bench.generator import GRACE_S, BenchTarget, Generator
+from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.results import Results
+from rpcfw._client.client import DEFAULT_TIMEOUT_S
+from rpcfw._core.interface import service_schema
 from rpcfw.testing import Host, Simulation, simulate
 
 

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 import rpcfw
+from rpcfw._core.interface import service_schema, spec_of
 from rpcfw.generic import GenericError, generic_stub, service_from_schema, services_of
-from rpcfw.interface import service_schema, spec_of
 
 
 class OutOfStock(rpcfw.ServiceError):

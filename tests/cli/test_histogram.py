@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rpcfw.cli.histogram import MAX_RELATIVE_ERROR, Histogram
+from rpcfw._cli.bench.histogram import MAX_RELATIVE_ERROR, Histogram
 from tests.seed import seeded_rng
 
 PERCENTS = (0, 1, 25, 50, 75, 90, 95, 99, 99.9, 99.99, 100)

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.cli.log import FORMAT, LineFormatter
-from rpcfw.cli.main import main
-from rpcfw.cli.output import put_content, put_table, to_json
-from rpcfw.cli.printable import as_cell, as_line, as_text
+from rpcfw._cli.main import main
+from rpcfw._cli.output import put_content, put_table, to_json
+from rpcfw._cli.serve.log import FORMAT, LineFormatter
+from rpcfw._core.text.printable import as_cell, as_line, as_text
 from tests.cli.conftest import Done, Rpcfw, Running, processes
 
 FEIGNED = "error: feigned"

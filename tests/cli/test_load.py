@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import rpcfw
-from rpcfw.cli.histogram import MAX_RELATIVE_ERROR
-from rpcfw.cli.load import Clock, Load, Plan, share
-from rpcfw.cli.results import MAX_ERRORS, OTHER_ERRORS, Results, merged
+from rpcfw._cli.bench.histogram import MAX_RELATIVE_ERROR
+from rpcfw._cli.bench.load import Clock, Load, Plan, share
+from rpcfw._cli.bench.results import MAX_ERRORS, OTHER_ERRORS, Results, merged
 from rpcfw.testing import run
 
 Call = Callable[[Results], Awaitable[object]]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import typer
 
-from rpcfw.cli.main import app
+from rpcfw._cli.main import app
 from tests.cli.conftest import TIMEOUT_S, Rpcfw
 
 COMMANDS = ["run", "call", "list", "describe", "services", "bench", "new", "gen", "check"]
@@ -58,7 +58,7 @@ def test_the_help_lists_every_command(rpcfw: Rpcfw) -> None:
 
 def test_the_version_is_that_of_the_package(rpcfw: Rpcfw) -> None:
     import rpcfw as package
-    from rpcfw import core
+    from rpcfw._core import speedups as core
 
     assert rpcfw("--version").out == f"rpcfw {package.__version__} ({core.FORM} core)\n"
 
@@ -93,7 +93,7 @@ def test_wrong_usage_is_told_in_a_line_with_the_value_and_for_programs_as_json(
 
 
 def test_a_shell_can_complete_commands() -> None:
-    code = "from rpcfw.cli.main import main; main()"
+    code = "from rpcfw._cli.main import main; main()"
     environment = {"_RPCFW_COMPLETE": "complete_bash", "COMP_WORDS": "rpcfw de", "COMP_CWORD": "1"}
     done = subprocess.run(
         [sys.executable, "-c", code],
@@ -109,10 +109,11 @@ def test_a_shell_can_complete_commands() -> None:
 def test_help_needs_neither_the_generator_nor_the_engines_of_commands() -> None:
     code = """if True:
         import sys
-        import rpcfw.cli.main
-        heavy = {"rpcfw_codegen", "uvloop", "pydantic", "orjson", "rpcfw.cli.run", "rpcfw.cli.call", "rich.table"}
-        heavy |= {"aiohttp", "rich.live", "zeroconf", "rpcfw.cli.services", "rpcfw.cli.targets", "rpcfw.probes"}
-        heavy |= {"rpcfw.cli.bench", "rpcfw.cli.load"}
+        import rpcfw._cli.main
+        heavy = {"rpcfw_codegen", "uvloop", "pydantic", "orjson", "rich.table"}
+        heavy |= {"rpcfw._cli.serve.run", "rpcfw._cli.call.command"}
+        heavy |= {"aiohttp", "rich.live", "zeroconf", "rpcfw._cli.call.services", "rpcfw._cli.targets", "rpcfw.probes"}
+        heavy |= {"rpcfw._cli.bench.command", "rpcfw._cli.bench.load"}
         print(sorted(heavy & set(sys.modules)))
     """
     done = subprocess.run(

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import rpcfw as library
-from rpcfw.cli.app_loader import load
-from rpcfw.module_files import locate
-from rpcfw.testing.scenario import find
+from rpcfw._cli.serve.app_loader import load
+from rpcfw._core.text.module_files import locate
+from rpcfw.testing._scenario import find
 from tests.cli.conftest import Rpcfw
 
 Tree = Callable[[dict[str, str]], None]

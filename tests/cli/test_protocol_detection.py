@@ -12,11 +12,11 @@ import pytest
 import trustme
 
 import rpcfw
-from rpcfw.cli import protocol_detection, targets
-from rpcfw.cli.access import Access
-from rpcfw.cli.protocol_detection import detect_protocol
-from rpcfw.cli.targets import TargetServers
-from rpcfw.connection.channel import Channel
+from rpcfw._cli import protocol_detection, targets
+from rpcfw._cli.access import Access
+from rpcfw._cli.protocol_detection import detect_protocol
+from rpcfw._cli.targets import TargetServers
+from rpcfw._protocols.native.client.channel import Channel
 
 HTTP = b"HTTP/1.1 400 Bad Request\r\nServer: nginx\r\n\r\n"
 

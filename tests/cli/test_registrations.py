@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from rpcfw.cli.worker_group import WorkerGroup, WorkerStatus
-from rpcfw.endpoint import without_password
+from rpcfw._cli.serve.worker_group import WorkerGroup, WorkerStatus
+from rpcfw._core.endpoint import without_password
 from rpcfw.health import Status
 from tests.cli.conftest import TIMEOUT_S, Rpcfw, Running, Start
 

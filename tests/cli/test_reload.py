@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rpcfw.cli.source_watch import SourceWatch
+from rpcfw._cli.serve.source_watch import SourceWatch
 from tests.cli.conftest import Rpcfw, Start
 
 

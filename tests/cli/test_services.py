@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 import rpcfw as package
-from rpcfw.cli.inventory import Entry, LiveInventory, ServerState, entry_of, take_inventory
-from rpcfw.cli.services import _fit, _row, _table
-from rpcfw.endpoint import Endpoint
+from rpcfw._cli.call.inventory import Entry, LiveInventory, ServerState, entry_of, take_inventory
+from rpcfw._cli.call.services import _fit, _row, _table
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._server.registration import register
 from rpcfw.health import Status
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration, StaticRegistry
-from rpcfw.service_registration import register
-from tests.calls.place import QUIET
 from tests.cli.conftest import Rpcfw, Start
 from tests.cli.test_targets import NOBODY, enlist
+from tests.protocols.calls.place import QUIET
 
 
 @package.service("shop.Orders", version="2.1")
@@ -146,8 +146,8 @@ async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry
 async def test_a_live_census_follows_services_that_come_and_says_why_when_it_cannot_ask(
     registry: MemoryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rpcfw.cli.inventory.NAMES_S", 0.0)
-    monkeypatch.setattr("rpcfw.cli.inventory.POLL_S", 1000.0)  # what has changed is told at once
+    monkeypatch.setattr("rpcfw._cli.call.inventory.NAMES_S", 0.0)
+    monkeypatch.setattr("rpcfw._cli.call.inventory.POLL_S", 1000.0)  # what has changed is told at once
     store = registry.store
     async with LiveInventory(registry, (), 5.0, "here") as live, asyncio.timeout(30):
         items = aiter(live)

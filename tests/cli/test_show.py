@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.cli.samples import sample_arguments
-from rpcfw.interface import compare_all
+from rpcfw._cli.samples import sample_arguments
+from rpcfw._core.interface import compare_all
 from tests.cli.conftest import Rpcfw, Start
 
 STRICT = """

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.cli.scenarios import _Progress
-from rpcfw.testing.scenario import SeedOutcome
+from rpcfw._cli.scenarios import _Progress
+from rpcfw.testing._scenario import SeedOutcome
 from tests.cli.conftest import Rpcfw, Start
 
 SCENARIOS = """

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-from rpcfw.cli.targets import transports_of
-from rpcfw.endpoint import Endpoint
+from rpcfw._cli.targets import transports_of
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.registry import Registration
 from rpcfw.transport import TlsConfig
 from tests.cli.conftest import Rpcfw, Start

@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 
-from rpcfw.cli.registrations import RegistrationOptions
-from rpcfw.cli.run import RunOptions
-from rpcfw.cli.worker_messages import Order, WorkerStatus
-from rpcfw.cli.worker_process import WorkerProcess
-from rpcfw.cli.workers import MAX_FAILED_STARTS, Supervisor
+from rpcfw._cli.serve.registrations import RegistrationOptions
+from rpcfw._cli.serve.run import RunOptions
+from rpcfw._cli.serve.supervisor import MAX_FAILED_STARTS, Supervisor
+from rpcfw._cli.serve.worker_messages import Order, WorkerStatus
+from rpcfw._cli.serve.worker_process import WorkerProcess
 from rpcfw.probes import Check, Probes
 from tests.cli.conftest import GUARDED, OPENING, TIMEOUT_S, Rpcfw, Running, Start
 
@@ -186,7 +186,7 @@ def test_a_worker_ends_even_if_its_supervisor_died_before_it_had_listened(folder
     with theirs:
         options = json.dumps({"target": "shop.py", "listen": ["tcp://127.0.0.1:0"]})
         worker = subprocess.Popen(
-            [sys.executable, "-m", "rpcfw.cli.worker", str(theirs.fileno()), options],
+            [sys.executable, "-m", "rpcfw._cli.serve.worker", str(theirs.fileno()), options],
             cwd=folder,
             pass_fds=[theirs.fileno()],
             stderr=subprocess.PIPE,

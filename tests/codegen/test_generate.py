@@ -525,7 +525,7 @@ def test_two_interfaces_of_one_name_in_a_package_are_refused(project: Project) -
 
 def test_the_reserved_names_are_the_public_ones_of_the_runtime() -> None:
     import rpcfw
-    from rpcfw.interface.declare import RESERVED
+    from rpcfw._core.interface.declare import RESERVED
 
     bases = (rpcfw.Stub, rpcfw.BlockingStub, rpcfw.Skeleton)
     names = {

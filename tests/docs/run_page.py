@@ -36,9 +36,9 @@ _LIMIT_S = 150.0
 
 _SHIM = """\
 #!{python}
-import rpcfw.cli.notation
-rpcfw.cli.notation.DEFAULT_ENDPOINT = "tcp://127.0.0.1:{port}"
-from rpcfw.cli.main import main
+import rpcfw._cli.notation
+rpcfw._cli.notation.DEFAULT_ENDPOINT = "tcp://127.0.0.1:{port}"
+from rpcfw._cli.main import main
 if __name__ == "__main__":  # not in the processes that `rpcfw sim` spawns
     main()
 """

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from rpcfw.cli.main import app
+from rpcfw._cli.main import app
 from tests.docs.pages import ROOT, blocks_of
 
 FILES = {block.note: block.text for block in blocks_of(ROOT / "docs/deployment.md") if block.marker == "file"}

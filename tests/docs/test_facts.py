@@ -24,9 +24,9 @@ from benchmarks import balancers, plots
 from benchmarks.page import filled
 from benchmarks.results import load
 from benchmarks.subject import Workload
+from rpcfw._cli.main import app
+from rpcfw._cli.output import EXIT_CODES
 from rpcfw.breaker import Recovery
-from rpcfw.cli.main import app
-from rpcfw.cli.output import EXIT_CODES
 from rpcfw.detector import OutlierRules
 from rpcfw.limiter import Gradient
 from rpcfw.middleware import ConcurrencyLimit, Hedge, RateLimit, Retry

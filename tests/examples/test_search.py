@@ -39,7 +39,7 @@ from examples.search.workload import (
 )
 from rpcfw.balancer import Node
 from rpcfw.middleware import Retry
-from rpcfw.testing.virtual_clock import VirtualClock
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.transport import MemoryTransport
 
 T = TypeVar("T")

@@ -27,15 +27,13 @@ if not __package__:
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import rpcfw
-from rpcfw import core
-from rpcfw.call import Call
-from rpcfw.connection.client import ClientConnection
-from rpcfw.errors import Code
-from rpcfw.interface import spec_of
-from rpcfw.observer import Observer, Side
-from rpcfw.stub import make_stub
-from rpcfw.telemetry.calls import CallMetrics
-from rpcfw.wire.frames import (
+from rpcfw._client.stub import make_stub
+from rpcfw._core import speedups as core
+from rpcfw._core.call import Call
+from rpcfw._core.interface import spec_of
+from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.wire.frames import (
     END_METADATA,
     HEADER,
     HEADER_BYTES,
@@ -46,12 +44,14 @@ from rpcfw.wire.frames import (
     split_metadata,
     with_metadata,
 )
-from rpcfw.wire.handshake import ConnectionLimits
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits
+from rpcfw.errors import Code
+from rpcfw.telemetry.calls import CallMetrics
 from tests.fuzz.frames import MEMORY_LIMIT_MB, Caller, Findings, Fuzzer, recorded, watching
 from tests.fuzz.mutation import HARMLESS_BITS, Mutator
 from tests.fuzz.services import EXPECTED, ORDER, Orders, Streams, Unary
-from tests.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
-from tests.wire.links import FakeLink, parse, split, turn
+from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
+from tests.protocols.native.wire.links import FakeLink, parse, split, turn
 
 BATCH = 400
 """Frames that arrive together at most."""

@@ -30,18 +30,18 @@ if not __package__:
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import rpcfw
-from rpcfw.call import Call, Handler
-from rpcfw.connection.client import ClientConnection
-from rpcfw.connection.datagram import DatagramServer
-from rpcfw.connection.resources import Resources
-from rpcfw.stub import make_stub
-from rpcfw.wire.budget import Budget
-from rpcfw.wire.frames import REFUSED
-from rpcfw.wire.handshake import ConnectionLimits
+from rpcfw._client.stub import make_stub
+from rpcfw._core.budget import Budget
+from rpcfw._core.call import Call, Handler
+from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.datagram import DatagramServer
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.wire.frames import REFUSED
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from tests.fuzz.mutation import LARGE_BYTES, Conversation, Mutator
 from tests.fuzz.services import CALLS, EXPECTED, Streams, Unary
-from tests.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
-from tests.wire.links import FakeLink, parse, split, turn
+from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
+from tests.protocols.native.wire.links import FakeLink, parse, split, turn
 
 HANG_S = 5.0
 """What one frame may take. A bomb that is not refused at once takes longer."""

@@ -8,7 +8,15 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping, Sequence
 
-from rpcfw.wire.frames import CHUNK, HEADER, HEADER_BYTES, METADATA, ONEWAY, REQUEST, with_metadata
+from rpcfw._protocols.native.wire.frames import (
+    CHUNK,
+    HEADER,
+    HEADER_BYTES,
+    METADATA,
+    ONEWAY,
+    REQUEST,
+    with_metadata,
+)
 
 LARGE_BYTES = 32 * 1024
 """Frames from this size on are chosen rarely, so that the run is not spent on copying."""

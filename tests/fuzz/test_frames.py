@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 import rpcfw
-import rpcfw.connection.server_requests as serving
-from rpcfw.connection.frame_writer import FrameWriter
-from rpcfw.connection.server import ServerConnection
-from rpcfw.connection.server_replies import ReplySender
-from rpcfw.wire.budget import Budget
-from rpcfw.wire.handshake import Hello
+import rpcfw._protocols.native.server.requests as serving
+from rpcfw._core.budget import Budget
+from rpcfw._protocols.native.frame_writer import FrameWriter
+from rpcfw._protocols.native.server.connection import ServerConnection
+from rpcfw._protocols.native.server.replies import ReplySender
+from rpcfw._protocols.native.wire.handshake import Hello
 from tests.fuzz import frames
 from tests.fuzz.frames import MEMORY_LIMIT_MB, Fuzzer, fuzz, recorded
 from tests.fuzz.mutation import Mutator

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 import rpcfw
 from rpcfw import Call, Code, Handler, Origin, RpcError
-from rpcfw.call_route import CallRoute, Outcomes
-from tests.calls.virtual import now
+from rpcfw._core.call_route import CallRoute, Outcomes
+from tests.protocols.calls.virtual import now
 
 Act = Callable[[Call], Awaitable[Any]]
 

@@ -9,11 +9,11 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, Origin, RpcError
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Broadcast
-from tests.calls.place import Place
-from tests.calls.virtual import virtual_time
 from tests.middleware.fleet import Fleet, Gone, answers, call_of, fails, hangs, outcome, told
+from tests.protocols.calls.place import Place
+from tests.protocols.calls.virtual import virtual_time
 
 
 @virtual_time

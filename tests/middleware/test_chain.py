@@ -7,7 +7,7 @@ import pytest
 
 import rpcfw
 import rpcfw.blocking
-from rpcfw.call import chain
+from rpcfw._core.call import chain
 from rpcfw.testing.memory import in_memory
 
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from rpcfw import Call, Code, RpcError
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Failback
-from tests.calls.virtual import now, virtual_time
 from tests.middleware.fleet import Fleet, answers, call_of, each, fails, hangs, outcome, refuses, told
+from tests.protocols.calls.virtual import now, virtual_time
 
 arrives = answers(None)
 

@@ -11,11 +11,11 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, Code, RpcError
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Failsafe, Fallback
 from rpcfw.testing.memory import in_memory
-from tests.calls.virtual import virtual_time
 from tests.middleware.fleet import Fleet, Gone, Service, answers, call_of, fails, outcome, told
+from tests.protocols.calls.virtual import virtual_time
 
 
 class Local:

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from rpcfw import Code, RpcError
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Forking
-from tests.calls.virtual import now, virtual_time
 from tests.middleware.fleet import Fleet, Gone, answers, call_of, fails, hangs, outcome
+from tests.protocols.calls.virtual import now, virtual_time
 
 
 async def settled(fleet: Fleet) -> None:

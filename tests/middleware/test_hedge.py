@@ -9,11 +9,11 @@ from typing import Any, cast
 import pytest
 
 from rpcfw import Code, Origin, RpcError
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call_route import CallRoute
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Hedge, Retry
-from tests.calls.virtual import VirtualLoop, now, virtual_time
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, each, fails, hangs, outcome, told
+from tests.protocols.calls.virtual import VirtualLoop, now, virtual_time
 
 
 def with_metadata(act: Act, **metadata: str) -> Act:

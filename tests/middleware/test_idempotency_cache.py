@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from rpcfw import Call, Code, MethodSpec, RpcError
-from rpcfw.call_keys import KEY, MEMORY, SPAN
-from rpcfw.metadata import pack_metadata
+from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
+from rpcfw._core.metadata import pack_metadata
 from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, MemoryIdempotencyStore
 from rpcfw.middleware.idempotency.outcome import Outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S
-from tests.calls.virtual import now, virtual_time
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, fails, hangs, outcome
+from tests.protocols.calls.virtual import now, virtual_time
 
 
 class Link:

@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 from rpcfw import Call, Code, Handler, Middleware, Origin, RpcError
-from rpcfw.call import chain
-from rpcfw.call_keys import MEMORY, SPAN
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call import chain
+from rpcfw._core.call_route import CallRoute
+from rpcfw._core.idempotency_keys import MEMORY, SPAN
+from rpcfw._core.metadata import pack_metadata
 from rpcfw.limiter.budget import RetryBudget
-from rpcfw.metadata import pack_metadata
 from rpcfw.middleware import (
     Hedge,
     IdempotencyCache,
@@ -30,8 +30,8 @@ from rpcfw.middleware import (
     Retry,
     retry,
 )
-from tests.calls.virtual import virtual_time
 from tests.middleware.fleet import call_of, outcome, told
+from tests.protocols.calls.virtual import virtual_time
 
 
 class Exchange:

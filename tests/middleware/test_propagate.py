@@ -12,7 +12,7 @@ import rpcfw
 import rpcfw.blocking
 from rpcfw import Call
 from rpcfw.middleware import Propagate
-from tests.calls.place import QUIET
+from tests.protocols.calls.place import QUIET
 
 
 @rpcfw.service("tests.Relay")
@@ -92,7 +92,7 @@ async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
         seen.append(call.metadata)
 
     method = rpcfw.spec_of(Relay).methods["ask"]
-    rpcfw.call.enter_call(Call(method, ([],), metadata_bytes=b"\xff user"))  # as a peer may send it
+    rpcfw._core.call.enter_call(Call(method, ([],), metadata_bytes=b"\xff user"))  # as a peer may send it
     await Propagate("user")(look)(Call(method, ([],)))
     assert seen == [{}]
 

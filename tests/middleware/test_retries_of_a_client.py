@@ -13,8 +13,8 @@ import rpcfw.blocking
 from rpcfw import Call, Code, RpcError
 from rpcfw.middleware import Failback, IdempotencyKeys, Retry, only_for
 from rpcfw.transport import MemoryTransport
-from tests.calls.place import QUIET
-from tests.calls.virtual import virtual_time
+from tests.protocols.calls.place import QUIET
+from tests.protocols.calls.virtual import virtual_time
 
 
 @rpcfw.service("tests.Hello")

@@ -14,8 +14,8 @@ from rpcfw import Call, Code, RpcError
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport, Transport
-from tests.calls.place import QUIET
-from tests.calls.virtual import now, virtual_time
+from tests.protocols.calls.place import QUIET
+from tests.protocols.calls.virtual import now, virtual_time
 
 DEADLINE_S = 10.0
 

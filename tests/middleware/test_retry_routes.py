@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from rpcfw import Call, Code, Origin, RpcError
-from rpcfw.call_route import CallRoute
+from rpcfw._core.call_route import CallRoute
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Retry
-from tests.calls.virtual import now, virtual_time
 from tests.middleware.fleet import Act, Fleet, answers, call_of, each, fails, outcome, refuses, told
+from tests.protocols.calls.virtual import now, virtual_time
 
 lost = fails(message="lost", origin=Origin.CONNECTION)
 TOO_LARGE = fails(Code.RESOURCE_EXHAUSTED, "too large", origin=Origin.LOCAL, executed=False)

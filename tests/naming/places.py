@@ -12,7 +12,7 @@ from rpcfw import Limits, naming
 from rpcfw.naming import NamingRegistry, replicated
 from rpcfw.registry import Registry
 from rpcfw.testing import Host, SimStorage, Simulation
-from rpcfw.testing.host import Main
+from rpcfw.testing._host import Main
 from tests.registry.servers import RealServer
 
 QUIET = Limits(block_threshold_s=None, busy_poll_turns=0, max_running=60_000, max_connections=20_000)

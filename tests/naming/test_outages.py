@@ -10,11 +10,11 @@ import pytest
 
 import rpcfw
 from rpcfw import Limits, naming
-from rpcfw.cluster.options import ClusterOptions
+from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.naming import NamingRegistry, RegistryLimits
 from rpcfw.registry import Registration
 from rpcfw.testing import Host, Simulation, simulate
-from rpcfw.testing.host import Main
+from rpcfw.testing._host import Main
 from rpcfw.testing.registry_contract import registration
 from tests.naming.places import QUIET, Shop, serve_names
 

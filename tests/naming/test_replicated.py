@@ -21,8 +21,8 @@ from rpcfw.naming.replicated.contract import Position, RegistryLeader
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.naming.replicated.server import RegistryMember
 from rpcfw.testing import Host, Simulation, simulate
-from rpcfw.testing.registry_places import registration
-from rpcfw.testing.virtual_clock import VirtualClock
+from rpcfw.testing._loop.virtual_clock import VirtualClock
+from rpcfw.testing._registry.places import registration
 from tests.naming.places import Shop, SimulatedPlace, member_of, serve_member
 from tests.naming.test_outages import Watcher, calling, shop_at
 

@@ -15,10 +15,10 @@ from rpcfw.naming import NameServer, NameService, RegistryLimits
 from rpcfw.naming.interface import Claim, Snapshot
 from rpcfw.naming.requests import MAX_AT_ONCE
 from rpcfw.registry import Registration
+from rpcfw.testing._loop.virtual_clock import VirtualClock
+from rpcfw.testing._registry.places import ORDERS, STOCK, registration
 from rpcfw.testing.memory import in_memory
-from rpcfw.testing.registry_places import ORDERS, STOCK, registration
-from rpcfw.testing.virtual_clock import VirtualClock
-from tests.calls.virtual import VirtualLoop, virtual_time
+from tests.protocols.calls.virtual import VirtualLoop, virtual_time
 
 
 def text(port: int = 7001, **more: Any) -> str:

@@ -12,7 +12,7 @@ from rpcfw.naming.interface import Claim, Refusal
 from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.table import LeaseTable
 from rpcfw.registry import Registration
-from rpcfw.testing.registry_places import ORDERS, STOCK, registration
+from rpcfw.testing._registry.places import ORDERS, STOCK, registration
 from tests.seed import seeded_rng
 
 

@@ -6,7 +6,7 @@ import math
 
 from rpcfw.naming.view import View
 from rpcfw.registry import Registration
-from rpcfw.testing.registry_places import registration
+from rpcfw.testing._registry.places import registration
 
 ONE, OTHER = registration(7001), registration(7002)
 

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from examples.ports import free_port
 from rpcfw.registry import Registry, open_registry
-from rpcfw.testing.registry_places import registration
+from rpcfw.testing._registry.places import registration
 
 STARTING_S = 15.0
 _POLL_S = 0.02

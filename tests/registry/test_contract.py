@@ -8,12 +8,13 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import MemoryRegistry, Registration, Registry
-from rpcfw.testing import registry_contract, registry_failures
+from rpcfw.testing import registry_contract
+from rpcfw.testing._loop.virtual_clock import VirtualClock
+from rpcfw.testing._registry import failures as registry_failures
 from rpcfw.testing.registry_contract import ALL, Check, Store
-from rpcfw.testing.virtual_clock import VirtualClock
 from tests.registry.test_memory import MemoryPlace
 
 Watching = AsyncGenerator[frozenset[Registration], None]

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.dns import DnsRegistry
-from rpcfw.registry.dns_endpoints import MAX_TARGETS, DnsOptions, Finder
-from rpcfw.registry.dns_lookup import DnsAnswer, DnsResolver, LookupFailed, SrvRecord
+from rpcfw.registry.dns.endpoints import MAX_TARGETS, DnsOptions, Finder
+from rpcfw.registry.dns.lookup import DnsAnswer, DnsResolver, LookupFailed, SrvRecord
 from rpcfw.testing import registry_contract
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing.registry_contract import Check, Offers
-from rpcfw.testing.virtual_clock import VirtualClock
 from tests.registry.name_server import DNSMASQ, NameServer, OwnNameServer, Record, dnsmasq, own_name_server
 
 ORDERS = "shop.Orders"

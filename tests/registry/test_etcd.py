@@ -10,14 +10,17 @@ from typing import Any
 import pytest
 
 from examples.ports import free_port
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry import Registration, Registry, etcd_gateway, etcd_watch, lease_keeper
+from rpcfw.registry import Registration, Registry, lease_keeper
 from rpcfw.registry.etcd import EtcdRegistry
-from rpcfw.registry.etcd_gateway import Gateway, RangeResponse, TxnResponse, base64_of
-from rpcfw.testing import registry_contract, registry_failures
-from rpcfw.testing.registry_expectations import Watch, opened
-from rpcfw.testing.registry_places import Check, Outages, Store, registration
+from rpcfw.registry.etcd import gateway as etcd_gateway
+from rpcfw.registry.etcd import watch as etcd_watch
+from rpcfw.registry.etcd.gateway import Gateway, RangeResponse, TxnResponse, base64_of
+from rpcfw.testing import registry_contract
+from rpcfw.testing._registry import failures as registry_failures
+from rpcfw.testing._registry.expectations import Watch, opened
+from rpcfw.testing._registry.places import Check, Outages, Store, registration
 from tests.registry.servers import Dying, Etcd, ServerPlace, owned
 
 LOSING = (

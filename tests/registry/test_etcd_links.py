@@ -14,9 +14,9 @@ import trustme
 from examples.ports import free_port
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry
-from rpcfw.registry.etcd_gateway import Gateway, TxnResponse
-from rpcfw.registry.etcd_login import EtcdLogin
-from rpcfw.testing.registry_places import ORDERS, registration
+from rpcfw.registry.etcd.gateway import Gateway, TxnResponse
+from rpcfw.registry.etcd.login import EtcdLogin
+from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Etcd, EtcdOfFile, owned
 from tests.transport.curt import hanging_up
 

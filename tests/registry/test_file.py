@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import FileRegistry, Registry, open_registry
 from rpcfw.registry.file import MAX_FILE_BYTES
 from rpcfw.testing import registry_contract
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing.registry_contract import Check, Offers, registration
-from rpcfw.testing.virtual_clock import VirtualClock
 
 ORDERS = "shop.Orders"
 ONE, TWO = "tcp://10.0.0.1:7000", "tcp://10.0.0.2:7000"

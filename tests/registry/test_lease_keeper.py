@@ -9,12 +9,12 @@ from collections.abc import Collection
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration
 from rpcfw.registry.lease_keeper import LEAVING_S, LeaseKeeper
 from rpcfw.registry.remote import Backoff, StoreUnavailable
-from rpcfw.testing.virtual_clock import VirtualClock
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 
 LEASE_S, TIMEOUT_S = 9.0, 5.0
 

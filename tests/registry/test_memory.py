@@ -10,8 +10,8 @@ import pytest
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration, Registry
 from rpcfw.testing import Host, Simulation, registry_contract
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing.registry_contract import Check, Store, registration
-from rpcfw.testing.virtual_clock import VirtualClock
 
 
 class MemoryPlace:

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.registry import MemoryRegistry, Registry, StaticRegistry, is_registry_url, open_registry
 from rpcfw.registry.opening import BUILT_IN, GROUP
 

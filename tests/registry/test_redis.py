@@ -10,11 +10,13 @@ from contextlib import AbstractAsyncContextManager
 import pytest
 
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry import Registry, lease_keeper, redis_store, redis_watch
+from rpcfw.registry import Registry, lease_keeper
 from rpcfw.registry.redis import RedisRegistry
+from rpcfw.registry.redis import store as redis_store
+from rpcfw.registry.redis import watch as redis_watch
 from rpcfw.testing import registry_contract
-from rpcfw.testing.registry_expectations import Watch, opened
-from rpcfw.testing.registry_places import Check, Store, registration
+from rpcfw.testing._registry.expectations import Watch, opened
+from rpcfw.testing._registry.places import Check, Store, registration
 from tests.registry.servers import Dying, Redis, ServerPlace, owned
 
 

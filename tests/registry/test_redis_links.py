@@ -15,12 +15,13 @@ from redis.exceptions import NoPermissionError, ResponseError
 
 from examples.ports import free_port
 from rpcfw.errors import RpcError
-from rpcfw.registry import Registration, Registry, open_registry, redis_watch
+from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.redis import RedisRegistry
-from rpcfw.registry.redis_client import open_clients
-from rpcfw.registry.redis_errors import COMMANDS, unavailable
-from rpcfw.testing.registry_expectations import Watch, opened
-from rpcfw.testing.registry_places import ORDERS, registration
+from rpcfw.registry.redis import watch as redis_watch
+from rpcfw.registry.redis.client import open_clients
+from rpcfw.registry.redis.errors import COMMANDS, unavailable
+from rpcfw.testing._registry.expectations import Watch, opened
+from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Redis, RedisSentinel, Relay, ServerPlace, owned
 from tests.registry.test_redis import command
 

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registry, StaticRegistry, open_registry
 from rpcfw.testing import registry_contract
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing.registry_contract import Check, Offers, registration
-from rpcfw.testing.virtual_clock import VirtualClock
 
 
 class StaticPlace:

@@ -13,19 +13,19 @@ from contextlib import AsyncExitStack
 import pytest
 from zeroconf import DNSOutgoing, Zeroconf
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry
 from rpcfw.registry import zeroconf as under_test
 from rpcfw.registry.zeroconf import ZeroconfRegistry
-from rpcfw.registry.zeroconf_announcer import Announcer
-from rpcfw.registry.zeroconf_cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE
-from rpcfw.registry.zeroconf_network import MAX_PACKET_BYTES
-from rpcfw.registry.zeroconf_query import OneShotQuerier
-from rpcfw.registry.zeroconf_records import MAX_TXT_BYTES, Announcement, txt_of
+from rpcfw.registry.zeroconf.announcer import Announcer
+from rpcfw.registry.zeroconf.cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE
+from rpcfw.registry.zeroconf.network import MAX_PACKET_BYTES
+from rpcfw.registry.zeroconf.query import OneShotQuerier
+from rpcfw.registry.zeroconf.records import MAX_TXT_BYTES, Announcement, txt_of
 from rpcfw.testing import registry_contract
-from rpcfw.testing.registry_expectations import Watch, opened
-from rpcfw.testing.registry_places import Check, Leases, registration
+from rpcfw.testing._registry.expectations import Watch, opened
+from rpcfw.testing._registry.places import Check, Leases, registration
 from tests.registry.servers import Dying
 from tests.seed import seeded_rng
 
@@ -454,8 +454,8 @@ async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
         with (
             monkeypatch.context() as patch
         ):  # a budget of 5,000 packets, however long the machine takes for them
-            patch.setattr("rpcfw.registry.zeroconf_network.PACKETS_PER_S", 0)
-            patch.setattr("rpcfw.registry.zeroconf_network.BURST", 5000)
+            patch.setattr("rpcfw.registry.zeroconf.network.PACKETS_PER_S", 0)
+            patch.setattr("rpcfw.registry.zeroconf.network.BURST", 5000)
             client._network._budget = 5000
             for number, data in enumerate(packets):
                 client._network.receive(data, "127.0.0.1", lambda: None)
@@ -478,7 +478,7 @@ async def test_nothing_expires_while_packets_are_dropped(
     client = ZeroconfRegistry(group=group, ttl_s=120.0)
     await client.services()
     client._network.receive(packet(7099, group), "127.0.0.1", lambda: None)  # lasts for 60 s
-    monkeypatch.setattr("rpcfw.registry.zeroconf_network.BURST", budget)
+    monkeypatch.setattr("rpcfw.registry.zeroconf.network.BURST", budget)
     client._network.receive(packet(7099, group), "127.0.0.1", lambda: None)
     client._cache.expire(asyncio.get_running_loop().time() + 61.0)
     assert bool(client._cache.of("shop.Orders")) is kept

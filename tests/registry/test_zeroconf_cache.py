@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.registry import Registration
-from rpcfw.registry.zeroconf_cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE, RegistrationCache
-from rpcfw.registry.zeroconf_network import credible
-from rpcfw.registry.zeroconf_records import Address, Announcement, Parts, registration_of, txt_of
-from rpcfw.testing.registry_places import registration
+from rpcfw.registry.zeroconf.cache import MAX_IN_ALL, MAX_INCOMPLETE, MAX_OF_A_SERVICE, RegistrationCache
+from rpcfw.registry.zeroconf.network import credible
+from rpcfw.registry.zeroconf.records import Address, Announcement, Parts, registration_of, txt_of
+from rpcfw.testing._registry.places import registration
 
 HERE = ipaddress.ip_address("127.0.0.1")
 

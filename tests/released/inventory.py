@@ -236,7 +236,6 @@ def _shown(value: Any) -> str:
 
 def _commands() -> Iterator[tuple[str, Any]]:
     import typer.main
-
     from rpcfw.cli.main import app
 
     def walk(command: Any, path: str) -> Iterator[tuple[str, Any]]:

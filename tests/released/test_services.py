@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from rpcfw._core.interface import compare_all, service_schema, spec_of
+from rpcfw._core.reflection import Reflection
 from rpcfw.health import Health
-from rpcfw.interface import compare_all, service_schema, spec_of
 from rpcfw.naming import NameService
-from rpcfw.reflection import Reflection
 from tests.released.releases import RELEASES
 
 

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 import msgspec
 import pytest
 
+from rpcfw._core.call_route import CallRoute
 from rpcfw.balancer import by_argument
-from rpcfw.call_route import CallRoute
 from rpcfw.router import ByTag, ByVersion, Canary, PreferZone
 from tests.balancer.nodes import PLAIN, FakeNode, keyed, many, names, plain
-from tests.calls.virtual import virtual_time
+from tests.protocols.calls.virtual import virtual_time
 
 # ---------------------------------------------------------------------------------------------- tags
 

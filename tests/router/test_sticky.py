@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from rpcfw._core.call_route import CallRoute
 from rpcfw.balancer import by_argument, by_metadata
-from rpcfw.call_route import CallRoute
 from rpcfw.router import Sticky
 from tests.balancer.nodes import OTHER, PLAIN, FakeNode, keyed, many, plain
 

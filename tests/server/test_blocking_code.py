@@ -11,8 +11,8 @@ from typing import Any, Protocol
 import pytest
 
 import rpcfw
-from tests.calls.place import QUIET
 from tests.codegen.conftest import REPOSITORY, run_tool
+from tests.protocols.calls.place import QUIET
 from tests.server.computing import Computing, logged
 from tests.server.test_decorated import here
 

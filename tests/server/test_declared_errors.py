@@ -10,7 +10,7 @@ import pytest_asyncio
 
 import rpcfw
 from rpcfw import Code, RpcError
-from tests.calls.place import QUIET
+from tests.protocols.calls.place import QUIET
 from tests.server.computing import Computing, Lost, OutOfStock, SoldOut
 
 

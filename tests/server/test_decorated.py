@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import pytest
 
 import rpcfw
-from tests.calls.place import QUIET
+from tests.protocols.calls.place import QUIET
 from tests.server.computing import Computing, logged
 
 

@@ -14,12 +14,12 @@ import trustme
 
 import rpcfw
 from rpcfw import Code, RpcError, TlsConfig
+from rpcfw._protocols.native.wire.frames import GOAWAY
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
 from rpcfw.transport import TlsTransport
-from rpcfw.wire.frames import GOAWAY
-from rpcfw.wire.handshake import ConnectionLimits, Hello
-from tests.calls.contract import Contract, Service, Step
-from tests.calls.place import Place, connection_of, limits
-from tests.calls.virtual import now, virtual_time
+from tests.protocols.calls.contract import Contract, Service, Step
+from tests.protocols.calls.place import Place, connection_of, limits
+from tests.protocols.calls.virtual import now, virtual_time
 
 
 @rpcfw.service("tests.Ending")

@@ -12,7 +12,7 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.middleware import IdempotencyCache, IdempotencyKeys
-from tests.calls.place import QUIET, Place, until
+from tests.protocols.calls.place import QUIET, Place, until
 
 PATIENCE_S = 20
 

@@ -15,17 +15,17 @@ from typing import Any
 
 import rpcfw
 from rpcfw import Client, Code, RpcError, Server
+from rpcfw._client.cluster.events import Event, EventKind
+from rpcfw._client.cluster.node import Node as ClusterNode
+from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.balancer import Balancer, LeastInFlight, Node, PowerOfTwo, RoundRobin, SmoothWeighted
 from rpcfw.breaker import ConsecutiveFailures, State
-from rpcfw.cluster.events import Event, EventKind
-from rpcfw.cluster.node import Node as ClusterNode
-from rpcfw.cluster.options import ClusterOptions
 from rpcfw.middleware import Retry
 from rpcfw.registry import MemoryRegistry, MemoryStore
-from rpcfw.testing.conditions import Conditions, Latency
-from rpcfw.testing.schedule import Fault, Kind, Schedule, random_schedule
-from rpcfw.testing.simulation import SCENARIO, Simulation
-from tests.calls.place import QUIET, assert_idle, assert_unused
+from rpcfw.testing._faults.schedule import Fault, Kind, Schedule, random_schedule
+from rpcfw.testing._network.conditions import Conditions, Latency
+from rpcfw.testing._simulation import SCENARIO, Simulation
+from tests.protocols.calls.place import QUIET, assert_idle, assert_unused
 
 HEARTBEAT_S, MISSES = 1.5, 3
 DETECTED_S = HEARTBEAT_S * MISSES

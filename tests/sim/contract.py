@@ -21,11 +21,11 @@ from _pytest.mark.structures import ParameterSet
 
 import rpcfw
 from rpcfw import Client, Code, RpcError, Server
-from rpcfw.testing.conditions import Conditions, Latency
-from rpcfw.testing.host import Host
-from rpcfw.testing.schedule import Kind, Schedule, random_schedule
-from rpcfw.testing.simulation import SCENARIO, Simulation
-from tests.calls import (
+from rpcfw.testing._faults.schedule import Kind, Schedule, random_schedule
+from rpcfw.testing._host import Host
+from rpcfw.testing._network.conditions import Conditions, Latency
+from rpcfw.testing._simulation import SCENARIO, Simulation
+from tests.protocols.calls import (
     test_contract,
     test_hops,
     test_large_messages,
@@ -34,9 +34,18 @@ from tests.calls import (
     test_unread_streams,
     test_versions,
 )
-from tests.calls.conftest import Served
-from tests.calls.contract import KINDS, OUT_OF_STOCK, SUCCESS, Contract, OutOfStock, Service, Step, call
-from tests.calls.place import QUIET, Place, assert_idle, assert_unused
+from tests.protocols.calls.conftest import Served
+from tests.protocols.calls.contract import (
+    KINDS,
+    OUT_OF_STOCK,
+    SUCCESS,
+    Contract,
+    OutOfStock,
+    Service,
+    Step,
+    call,
+)
+from tests.protocols.calls.place import QUIET, Place, assert_idle, assert_unused
 
 SHARE = 5
 """How many tests of the other suites a seed plays."""

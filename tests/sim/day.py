@@ -17,17 +17,17 @@ from collections import Counter
 
 import rpcfw
 from rpcfw import Client, Code, ConnectionOptions, RpcError, Server
-from rpcfw.connection.client import ClientConnection
-from rpcfw.connection.server import ServerConnection
-from rpcfw.connection.session import Session
-from rpcfw.testing.host import Host, Life
-from rpcfw.testing.link import SimLink
-from rpcfw.testing.schedule import Fault, random_schedule
-from rpcfw.testing.simulation import SCENARIO, Simulation
-from rpcfw.testing.tasks import SimTask
-from rpcfw.testing.tcp import TcpSocket
-from tests.calls.contract import KINDS, SUCCESS, Contract, OutOfStock, Service, Step, call
-from tests.calls.place import QUIET, assert_idle, assert_unused, in_flight
+from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.server.connection import ServerConnection
+from rpcfw._protocols.native.session import Session
+from rpcfw.testing._faults.schedule import Fault, random_schedule
+from rpcfw.testing._host import Host, Life
+from rpcfw.testing._loop.tasks import SimTask
+from rpcfw.testing._network.link import SimLink
+from rpcfw.testing._network.tcp import TcpSocket
+from rpcfw.testing._simulation import SCENARIO, Simulation
+from tests.protocols.calls.contract import KINDS, SUCCESS, Contract, OutOfStock, Service, Step, call
+from tests.protocols.calls.place import QUIET, assert_idle, assert_unused, in_flight
 
 HOUR_S = 3600.0
 HOURS = 24

@@ -20,14 +20,14 @@ from unittest import mock
 
 import rpcfw
 from rpcfw import Code, RpcError, Server
-from rpcfw.connection.client import ClientConnection
-from rpcfw.testing.history import History
-from rpcfw.testing.host import Host
-from rpcfw.testing.linearizability import check_kv
-from rpcfw.testing.scenario import Played, Scenario, many_runs, play
-from rpcfw.testing.schedule import Fault, Kind, Schedule, random_schedule
-from rpcfw.testing.simulation import Simulation
-from rpcfw.wire.liveness import Liveness, Verdict
+from rpcfw._protocols.native.client.connection import ClientConnection
+from rpcfw._protocols.native.wire.liveness import Liveness, Verdict
+from rpcfw.testing._checkers.history import History
+from rpcfw.testing._checkers.linearizability import check_kv
+from rpcfw.testing._faults.schedule import Fault, Kind, Schedule, random_schedule
+from rpcfw.testing._host import Host
+from rpcfw.testing._scenario import Played, Scenario, many_runs, play
+from rpcfw.testing._simulation import Simulation
 from tests.sim.office import (
     CLIENT,
     KEEPALIVE_S,

@@ -10,7 +10,7 @@ import sys
 import time
 
 from rpcfw.testing import Simulation
-from tests.examples.consensus.members import Cluster, WordService
+from tests.raft.members import Cluster, WordService
 
 CLIENTS, ROUNDS = 5, 100
 

@@ -10,7 +10,7 @@ import json
 from typing import Protocol
 
 import rpcfw
-from rpcfw.testing.disk import Disk
+from rpcfw.testing._disk.disk import Disk
 
 SYNC_S = 0.01
 """What a sync takes on a disk that is not the fastest."""

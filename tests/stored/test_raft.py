@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from rpcfw.raft import Sessions
+from rpcfw.raft.core import Configuration, Entry, HardState, Snapshot
+from rpcfw.raft.journal import Journal
 from rpcfw.storage import FileStorage
-from rpcfw_raft import Sessions
-from rpcfw_raft.core import Configuration, Entry, HardState, Snapshot
-from rpcfw_raft.journal import Journal
 
 VOTERS = ("tcp://10.0.0.1:7000", "tcp://10.0.0.2:7000", "tcp://10.0.0.3:7000")
 

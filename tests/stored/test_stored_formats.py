@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
-from rpcfw.interface import Schema, compare_all, service_schema, spec_of
-from rpcfw.interface.kinds import KINDS
-from rpcfw.interface.schema_file import FORMAT, SchemaFileError, document_of, read_schemas
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import Schema, compare_all, service_schema, spec_of
+from rpcfw._core.interface.kinds import KINDS
+from rpcfw._core.interface.schema_file import FORMAT, SchemaFileError, document_of, read_schemas
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.registry import Registration
-from rpcfw.registry.zeroconf_records import registration_of, txt_of
+from rpcfw.registry.zeroconf.records import registration_of, txt_of
 from rpcfw.testing import History, check_kv
-from rpcfw.testing.history import HistoryError
+from rpcfw.testing._checkers.history import HistoryError
 from tests.stored.shop import Orders
 
 FORMAT_0 = Path(__file__).parent / "format0"

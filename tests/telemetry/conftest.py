@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 from rpcfw.telemetry import PrometheusMetrics
-from tests.calls.place import Place
+from tests.protocols.calls.place import Place
 
 
 @pytest_asyncio.fixture

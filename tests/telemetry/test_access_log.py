@@ -11,9 +11,9 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError
-from rpcfw.observer import ObservedCall, RefusedRequest, Side
+from rpcfw._core.observers.observer import ObservedCall, RefusedRequest, Side
 from rpcfw.telemetry import AccessLog, JsonFormatter, PrometheusMetrics, Tracing
-from tests.calls.place import Place
+from tests.protocols.calls.place import Place
 from tests.telemetry.conftest import Spans
 
 SECRET = "4111-1111"

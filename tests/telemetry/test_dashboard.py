@@ -17,7 +17,7 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.telemetry import MetricsPage
-from tests.calls.place import Place
+from tests.protocols.calls.place import Place
 from tests.registry.servers import RealServer
 from tests.telemetry.conftest import Metrics
 

@@ -12,9 +12,9 @@ from opentelemetry.sdk.metrics.export import HistogramDataPoint, InMemoryMetricR
 
 import rpcfw
 from rpcfw import ClusterOptions, Code, RpcError, ServiceError
-from rpcfw.observer import RefusedRequest
+from rpcfw._core.observers.observer import RefusedRequest
 from rpcfw.telemetry import OpenTelemetryMetrics, PrometheusMetrics, Tracing
-from tests.calls.place import Place, limits, until
+from tests.protocols.calls.place import Place, limits, until
 from tests.telemetry.conftest import Metrics, Spans
 
 

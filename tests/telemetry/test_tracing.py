@@ -18,8 +18,8 @@ import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import Tracing, unsampled
-from rpcfw.testing.virtual_clock import VirtualClock
-from tests.calls.place import Place
+from rpcfw.testing._loop.virtual_clock import VirtualClock
+from tests.protocols.calls.place import Place
 from tests.telemetry.conftest import Spans
 
 

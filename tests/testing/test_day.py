@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rpcfw.testing.simulation import Simulation
+from rpcfw.testing._simulation import Simulation
 from tests.seed import SEED
 from tests.sim import day
 

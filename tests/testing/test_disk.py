@@ -9,8 +9,8 @@ from typing import TypeAlias
 
 import pytest
 
-from rpcfw.testing.disk import Disk
-from rpcfw.testing.inode import SECTOR_BYTES, WRITEBACK_CHANGES
+from rpcfw.testing._disk.disk import Disk
+from rpcfw.testing._disk.inode import SECTOR_BYTES, WRITEBACK_CHANGES
 
 SEEDS = range(200)
 

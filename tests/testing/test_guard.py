@@ -21,7 +21,7 @@ import pytest
 
 import rpcfw
 from rpcfw.testing import Host, RealIOError, Simulation, run, simulate, unguarded
-from rpcfw.testing.guard import CALLS
+from rpcfw.testing._loop.guard import CALLS
 
 SOMETHING = object()
 ARGUMENTS: dict[str, tuple[Any, ...]] = {

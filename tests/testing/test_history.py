@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from rpcfw.testing.history import FIELDS, History, HistoryError, Operation, freeze, shorten
-from tests.calls.virtual import START_S, virtual_time
+from rpcfw.testing._checkers.history import FIELDS, History, HistoryError, Operation, freeze, shorten
+from tests.protocols.calls.virtual import START_S, virtual_time
 
 
 class Clock:

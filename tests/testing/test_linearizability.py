@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from rpcfw.testing.history import History, Operation
-from rpcfw.testing.linearizability import Verdict, check_kv, check_linearizable
-from rpcfw.testing.register import Register
+from rpcfw.testing._checkers.history import History, Operation
+from rpcfw.testing._checkers.linearizability import Verdict, check_kv, check_linearizable
+from rpcfw.testing._checkers.register import Register
 
 Apply = Callable[[Any, Operation], tuple[Any, Any]]
 """A state and an operation to the operation's result and the state after it."""

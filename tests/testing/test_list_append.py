@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from rpcfw.testing.cycles import RW, WR, CycleKind, Graph
-from rpcfw.testing.history import History, Operation
-from rpcfw.testing.list_append import Kind, check_list_append
+from rpcfw.testing._checkers.cycles import RW, WR, CycleKind, Graph
+from rpcfw.testing._checkers.history import History, Operation
+from rpcfw.testing._checkers.list_append import Kind, check_list_append
 
 Steps = list[list[Any]]
 

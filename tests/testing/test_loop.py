@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from rpcfw.testing import DeadlockError, RealIOError, SimLoop, run, unguarded
-from rpcfw.testing.clock import START_S
-from rpcfw.testing.timers import SimTimer, Timers
+from rpcfw.testing._loop.clock import START_S
+from rpcfw.testing._loop.timers import SimTimer, Timers
 
 DAY_S = 86_400
 

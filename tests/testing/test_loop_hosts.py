@@ -8,7 +8,7 @@ import random
 import pytest
 
 from rpcfw.testing import DeadlockError, SimLoop, current_host, run
-from rpcfw.testing.clock import START_S, SimHost, context_on
+from rpcfw.testing._loop.clock import START_S, SimHost, context_on
 
 
 class Machine:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rpcfw.testing import SimLoop
-from rpcfw.testing.clock import OUTSIDE, START_S, context_on
+from rpcfw.testing._loop.clock import OUTSIDE, START_S, context_on
 from tests.testing.test_loop_hosts import Machine
 
 TRIP_S = 0.25

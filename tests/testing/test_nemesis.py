@@ -8,9 +8,9 @@ import random
 
 import pytest
 
-from rpcfw.testing.nemesis import HEAL, Nemesis
-from rpcfw.testing.schedule import Schedule, random_schedule
-from tests.calls.virtual import now, virtual_time
+from rpcfw.testing._faults.nemesis import HEAL, Nemesis
+from rpcfw.testing._faults.schedule import Schedule, random_schedule
+from tests.protocols.calls.virtual import now, virtual_time
 
 HOSTS = ("a", "b", "c", "d", "e")
 EVERY_KIND = Schedule.parse(

@@ -12,11 +12,11 @@ import pytest
 
 from rpcfw.testing import Host, Simulation
 from rpcfw.testing import simulate as simulate_cluster
-from rpcfw.testing.conditions import Conditions, Latency
-from rpcfw.testing.medium import NetHost
-from rpcfw.testing.network import Network
-from rpcfw.testing.tcp import RECEIVE_BUFFER_BYTES, SEND_BUFFER_BYTES
-from rpcfw.testing.trace import LOST, RECEIVE, SEND
+from rpcfw.testing._loop.trace import LOST, RECEIVE, SEND
+from rpcfw.testing._network.conditions import Conditions, Latency
+from rpcfw.testing._network.medium import NetHost
+from rpcfw.testing._network.network import Network
+from rpcfw.testing._network.tcp import RECEIVE_BUFFER_BYTES, SEND_BUFFER_BYTES
 from tests.seed import SEED
 from tests.testing.world import World, simulate
 

@@ -13,12 +13,12 @@ import pytest
 
 import rpcfw
 from rpcfw import CallKind, Code, ConnectionOptions, Endpoint, Limits, RpcError
-from rpcfw.connection.datagram import DatagramChannel
-from rpcfw.testing.conditions import Conditions, Latency
-from rpcfw.testing.trace import LOST
+from rpcfw._protocols.native.datagram import DatagramChannel
+from rpcfw.testing._loop.trace import LOST
+from rpcfw.testing._network.conditions import Conditions, Latency
 from rpcfw.transport import TcpTransport
-from tests.calls.contract import KINDS, SUCCESS, Contract, Service, Step, call
-from tests.calls.place import assert_idle, assert_unused
+from tests.protocols.calls.contract import KINDS, SUCCESS, Contract, Service, Step, call
+from tests.protocols.calls.place import assert_idle, assert_unused
 from tests.seed import SEED
 from tests.testing.world import World, simulate
 from tests.transport import test_contract as transports

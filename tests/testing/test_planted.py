@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.cli.scenarios import play_many
-from rpcfw.testing.scenario import Played, find, play
+from rpcfw._cli.scenarios import play_many
+from rpcfw.testing._scenario import Played, find, play
 from rpcfw.testing.timeline import as_text
 from tests.sim.planted import ALL, Planted, first_failure
 

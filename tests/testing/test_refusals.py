@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rpcfw.testing import RealIOError, SimLoop, run
-from rpcfw.testing.refusals import REFUSED
+from rpcfw.testing._loop.refusals import REFUSED
 
 
 @pytest.mark.parametrize("name", REFUSED)

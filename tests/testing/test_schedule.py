@@ -11,7 +11,7 @@ from typing import cast
 
 import pytest
 
-from rpcfw.testing.schedule import KINDS, Fault, Kind, Schedule, Targets, random_schedule
+from rpcfw.testing._faults.schedule import KINDS, Fault, Kind, Schedule, Targets, random_schedule
 
 HOSTS = ("a", "b", "c", "d", "e")
 
@@ -19,7 +19,7 @@ HOSTS = ("a", "b", "c", "d", "e")
 
 DRAW = """
 import random
-from rpcfw.testing.nemesis import random_schedule
+from rpcfw.testing._faults.nemesis import random_schedule
 print(random_schedule(random.Random("7/nemesis"), ["a", "b", "c", "d", "e"], 500.0, kinds={"crash", "one_way", "slow"}))
 """
 

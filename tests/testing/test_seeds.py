@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from rpcfw.testing import seeds
-from rpcfw.testing.scenario import Scenario, ScenarioError, SeedOutcome, find, in_words, many_runs, play
+from rpcfw.testing._scenario import Scenario, ScenarioError, SeedOutcome, find, in_words, many_runs, play
+from rpcfw.testing._simulation import Simulation
 from rpcfw.testing.seeds import Different, Sweep, check_same
-from rpcfw.testing.simulation import Simulation
 
 TWO_SERVERS = "tests.testing.two_servers:scenario"
 SCENARIOS = """

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from rpcfw.testing.schedule import Fault, Schedule, random_schedule
-from rpcfw.testing.shrinking import shrink
+from rpcfw.testing._faults.schedule import Fault, Schedule, random_schedule
+from rpcfw.testing._faults.shrinking import shrink
 
 HOSTS = ("a", "b", "c", "d", "e")
 CRASH = Schedule((Fault(1.0, "crash", ("a",), 2.0),))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.calls import test_contract
+from tests.protocols.calls import test_contract
 from tests.sim import contract
 
 

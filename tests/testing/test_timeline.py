@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from rpcfw.testing._loop.trace import Trace
 from rpcfw.testing.timeline import CURES, DOWN, FAULTS, UP, Arrow, arrows_of, as_html, as_text
-from rpcfw.testing.trace import Trace
 
 
 def new_trace(keep: int = 1_000) -> Trace:

@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 import pytest
 
-from rpcfw.testing.trace import Trace
+from rpcfw.testing._loop.trace import Trace
 
 RUN = """
-from rpcfw.testing.trace import Trace
+from rpcfw.testing._loop.trace import Trace
 trace = Trace(iter(range(100)).__next__)
 names = {"orders", "stock", "client", "payments"}
 for name in sorted(names):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import rpcfw
-from rpcfw.testing.conditions import Conditions, Latency
-from rpcfw.testing.host import Host
-from rpcfw.testing.nemesis import random_schedule
-from rpcfw.testing.simulation import SCENARIO, Simulation
+from rpcfw.testing._faults.nemesis import random_schedule
+from rpcfw.testing._host import Host
+from rpcfw.testing._network.conditions import Conditions, Latency
+from rpcfw.testing._simulation import SCENARIO, Simulation
 
 SERVERS = ("s1", "s2")
 CALLS = 12

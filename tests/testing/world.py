@@ -7,11 +7,11 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from rpcfw.testing.clock import START_S, context_on
-from rpcfw.testing.conditions import Conditions
-from rpcfw.testing.loop import SimLoop
-from rpcfw.testing.network import Network
-from rpcfw.testing.trace import Trace
+from rpcfw.testing._loop.clock import START_S, context_on
+from rpcfw.testing._loop.loop import SimLoop
+from rpcfw.testing._loop.trace import Trace
+from rpcfw.testing._network.conditions import Conditions
+from rpcfw.testing._network.network import Network
 from tests.seed import SEED
 
 STEADY = Conditions(latency_s=0.01)

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 import trustme
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport import MemoryTransport, TcpTransport, TlsConfig, TlsTransport, Transport, UnixTransport
 from tests.seed import seeded_rng
 from tests.transport.issue import write_certificate

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import MemoryTransport
 from rpcfw.transport.memory import MAX_TURN_BYTES

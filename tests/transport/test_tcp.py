@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.transport import TcpTransport, acceptor, racing, without_overlap
 from tests.transport.recorder import Meet, Recorder, link_of

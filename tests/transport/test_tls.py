@@ -15,7 +15,7 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import TcpTransport, TlsConfig, TlsTransport, peer_subject, unreachable
 from rpcfw.transport.certificates import FollowingContext

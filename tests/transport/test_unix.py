@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rpcfw.endpoint import Endpoint
+from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import UnixTransport
 from rpcfw.transport.unix import MAX_PATH_BYTES

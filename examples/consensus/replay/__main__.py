@@ -2,7 +2,7 @@
 
     python -m examples.consensus.replay OUT.html [SCENARIO.txt ...]
 
-The nodes are real ones of `rpcfw_raft.core`. The page needs no network and opens from a file.
+The nodes are real ones of `rpcfw.raft.core`. The page needs no network and opens from a file.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from examples import piped
 from examples.consensus.replay.recording import record
 from examples.page import as_html
 
-SCENARIOS = Path(__file__).parents[3] / "tests/examples/consensus/scenarios"
+SCENARIOS = Path(__file__).parents[3] / "tests/raft/scenarios"
 TEMPLATE = Path(__file__).with_name("page.html")
 DEFAULT = ("election", *(f"figure-7-{case}" for case in "fabcde"))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable
 
-from rpcfw_raft.core import Entry, HardState, Ready, Snapshot, Stored
+from rpcfw.raft.core import Entry, HardState, Ready, Snapshot, Stored
 
 
 class Disk:

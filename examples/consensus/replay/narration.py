@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rpcfw_raft.core import (
+from rpcfw.raft.core import (
     AppendEntries,
     AppendReply,
     Entry,

@@ -11,7 +11,7 @@ from typing import Any
 
 from examples.consensus.replay.narration import label_message, tell_applied, tell_command, tell_message
 from examples.consensus.replay.scenario_player import ScenarioPlayer, is_command, written_lines
-from rpcfw_raft.core import Entry, Message
+from rpcfw.raft.core import Entry, Message
 
 _LOOKS = frozenset({"log", "members", "messages", "options", "status"})
 _BEGINS = frozenset({"cluster", "node"})

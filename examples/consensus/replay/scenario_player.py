@@ -1,6 +1,6 @@
 """Plays text scenarios on Raft's core: commands, and what the nodes did.
 
-`tests/examples/consensus/scenarios` has the scenarios, and the format in its README.
+`tests/raft/scenarios` has the scenarios, and the format in its README.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 from examples.consensus.replay.disk import Disk
 from examples.consensus.replay.wording import members, show, show_entry
-from rpcfw_raft.core import (
+from rpcfw.raft.core import (
     ChangeRefused,
     Configuration,
     Entry,

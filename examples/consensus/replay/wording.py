@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rpcfw_raft.core import (
+from rpcfw.raft.core import (
     AppendEntries,
     AppendReply,
     Configuration,

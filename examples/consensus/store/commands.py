@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from rpcfw_raft.machine import UnknownCommand
+from rpcfw.raft.machine import UnknownCommand
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, tag=True):

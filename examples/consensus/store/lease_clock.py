@@ -14,7 +14,7 @@ from examples.consensus.store.commands import End, encode
 from examples.consensus.store.contract import LeaseEnded
 from examples.consensus.store.machine import StoreMachine
 from examples.consensus.store.watchers import Watchers
-from rpcfw_raft import Member, Sessions
+from rpcfw.raft import Member, Sessions
 
 LOOK_S = 0.1
 

@@ -19,8 +19,8 @@ from examples.consensus.store.lease_clock import LeaseClock
 from examples.consensus.store.machine import StoreMachine
 from examples.consensus.store.services import KeyValueStore, Leases, Servers
 from examples.consensus.store.watchers import Watchers
+from rpcfw.raft import Member, Sessions
 from rpcfw.storage import FileStorage, Storage
-from rpcfw_raft import Member, Sessions
 
 GRACE_S = 2.0
 ASK_S = 3.0

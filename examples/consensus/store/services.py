@@ -37,7 +37,7 @@ from examples.consensus.store.contract import (
 from examples.consensus.store.lease_clock import LeaseClock
 from examples.consensus.store.machine import MAX_BYTES, MAX_LEASES, MAX_VALUE_BYTES, Entry, StoreMachine
 from examples.consensus.store.watchers import Watchers
-from rpcfw_raft import Member, Sessions
+from rpcfw.raft import Member, Sessions
 
 BUSY_S = 0.05
 PROGRESS_S = 1.0

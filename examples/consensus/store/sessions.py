@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from examples.consensus.store.contract import Writer
-from rpcfw_raft import Sessions
+from rpcfw.raft import Sessions
 
 MAX_WRITES = 1000
 """In progress at a time; further ones wait."""

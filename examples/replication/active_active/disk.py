@@ -8,9 +8,9 @@ from collections.abc import Iterable
 import msgspec
 
 from examples.replication.active_active.data import Change
+from rpcfw.raft.core import Entry, Ready
+from rpcfw.raft.journal import Journal
 from rpcfw.storage import Storage
-from rpcfw_raft.core import Entry, Ready
-from rpcfw_raft.journal import Journal
 
 _READER: msgspec.json.Decoder[Change] = msgspec.json.Decoder(Change)
 

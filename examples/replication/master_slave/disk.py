@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 from examples.replication.master_slave.log import Log
 from examples.replication.master_slave.messages import Change, Position
+from rpcfw.raft.core import Entry, HardState, Ready
+from rpcfw.raft.journal import Journal
 from rpcfw.storage import Storage
-from rpcfw_raft.core import Entry, HardState, Ready
-from rpcfw_raft.journal import Journal
 
 
 class LogStore:

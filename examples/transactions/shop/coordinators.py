@@ -24,8 +24,8 @@ from examples.transactions.log import DatabaseLog, Log
 from examples.transactions.replica import Election, Leadership, Replica
 from examples.transactions.replicated_log import LogMachine, ReplicatedLog
 from examples.transactions.shop.servers import PARTICIPANTS, SCHEMES, branches_of, connect_to
+from rpcfw.raft import Member
 from rpcfw.storage import FileStorage, Storage
-from rpcfw_raft import Member
 
 IN_MEMORY_S = 3600.0
 """How long the replicated log has what is over, which is in memory."""

@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.call import Call, Handler
-from rpcfw.call_keys import KEY, MEMORY, SPAN
-from rpcfw.codec import plan_of
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.codec import plan_of
+from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
+from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw.errors import Code, Origin, Redirect, RpcError
-from rpcfw.interface import CallKind, MethodSpec
 from rpcfw.middleware.idempotency.identity import digest_of, key_of, reused_key
 from rpcfw.middleware.idempotency.outcome import Outcome, copy_of, error_to_keep, unknown, unknown_outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S, IdempotencyStore, MemoryIdempotencyStore

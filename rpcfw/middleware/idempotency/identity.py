@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.call import Call
-from rpcfw.call_keys import KEY
-from rpcfw.codec.models import pack_foreign
+from rpcfw._core.call import Call
+from rpcfw._core.codec.models import pack_foreign
+from rpcfw._core.idempotency_keys import KEY
+from rpcfw._core.principal import NOBODY
 from rpcfw.errors import Code, RpcError
-from rpcfw.principal import NOBODY
 
 _MAX_KEY_BYTES = 256
 _DIGEST_BYTES = 16

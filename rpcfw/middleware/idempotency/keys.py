@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.call import Call, Handler
-from rpcfw.call_keys import KEY
-from rpcfw.interface import CallKind
-from rpcfw.metadata import pack_metadata
-from rpcfw.rng import new_rng
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.idempotency_keys import KEY
+from rpcfw._core.interface import CallKind
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.runtime.rng import new_rng
 
 _KEY_BYTES = 16
 _HEAD = pack_metadata({KEY: bytes(_KEY_BYTES)})[:-_KEY_BYTES]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from rpcfw._core.interface import MethodSpec
 from rpcfw.errors import Code, RpcError
-from rpcfw.interface import MethodSpec
 
 
 class Outcome(msgspec.Struct, frozen=True):

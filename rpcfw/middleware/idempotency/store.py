@@ -8,9 +8,9 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from rpcfw.interface import MethodSpec
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.middleware.idempotency.outcome import Outcome, unknown
-from rpcfw.rng import new_rng
 
 MARGIN_S = 30.0
 """How long a message may be on its way: a connection that is silent for longer is given up by its keepalive."""

@@ -2,7 +2,7 @@
 
     rpcfw.naming.replicated.serve("tcp://10.0.0.5:7400", peers=[...], data="/var/lib/registry")
 
-Clients and servers use it like a single registry. This is the only package of rpcfw that imports `rpcfw_raft`.
+Clients and servers use it like a single registry. This is the only package of rpcfw that imports `rpcfw.raft`.
 """
 
 from rpcfw.naming.replicated.serving import serve

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Protocol
 
-from rpcfw.interface import idempotent, service
+from rpcfw._core.interface import idempotent, service
 from rpcfw.naming.interface import Claim, Granted
 
 

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from rpcfw.call import detached
+from rpcfw._core.call import detached
 from rpcfw.errors import Redirect, RpcError
 from rpcfw.naming.interface import Granted, Refusal
 from rpcfw.naming.limits import RegistryLimits
@@ -22,7 +22,7 @@ from rpcfw.naming.replicated.contract import Position, RegistryLeader, Renewal, 
 if TYPE_CHECKING:
     from rpcfw.naming.replicated.clock import RegistryClock
     from rpcfw.naming.replicated.machine import RegistryMachine
-    from rpcfw_raft import Member
+    from rpcfw.raft import Member
 
 LOOK_S = 0.1
 """Interval for checking who leads, and which leases have expired."""

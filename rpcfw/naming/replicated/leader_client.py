@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, TypeVar
 
-from rpcfw.client import Client
+from rpcfw._client.client import Client
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.replicated.contract import RegistryLeader
 
 if TYPE_CHECKING:
-    from rpcfw_raft import Member
+    from rpcfw.raft import Member
 
 T = TypeVar("T")
 

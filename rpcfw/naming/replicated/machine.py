@@ -14,8 +14,8 @@ from rpcfw.naming.interface import LEASE_S, Refusal
 from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.commands import FORMAT, Expire, Lead, Register, Renew, Unbind, decode
 from rpcfw.naming.replicated.table import ReplicatedTable, SavedTable
+from rpcfw.raft import UnknownCommand
 from rpcfw.registry.registration import Registration
-from rpcfw_raft import UnknownCommand
 
 
 class _Saved(msgspec.Struct):

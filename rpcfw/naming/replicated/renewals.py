@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from rpcfw.call import detached
+from rpcfw._core.call import detached
 from rpcfw.naming.interface import Granted
 from rpcfw.naming.replicated.contract import Renewal
 from rpcfw.naming.replicated.leader_client import LeaderClient

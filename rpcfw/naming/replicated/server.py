@@ -12,7 +12,8 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING
 
-from rpcfw.client import Client
+from rpcfw._client.client import Client
+from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Answer, Bound, Claim, Granted, NameService, Snapshot, Terms
 from rpcfw.naming.limits import RegistryLimits
@@ -24,10 +25,9 @@ from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.naming.replicated.renewals import Renewals
 from rpcfw.naming.requests import bound, checked, client_of_call
 from rpcfw.naming.streams import RegistryStatus, Streams
-from rpcfw.rng import new_rng
 
 if TYPE_CHECKING:
-    from rpcfw_raft import Member
+    from rpcfw.raft import Member
 
 _CHANGING_S = 4.0
 """How long a change waits for a leader. An election takes about two seconds, and clients wait five."""

@@ -9,21 +9,21 @@ from typing import Any
 
 import msgspec
 
-from rpcfw.client import Client
-from rpcfw.client import connect as connect_client
-from rpcfw.connection.options import ConnectionOptions
-from rpcfw.endpoint import Endpoint
+from rpcfw._client.client import Client
+from rpcfw._client.client import connect as connect_client
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._server.server import Limits, Server
+from rpcfw._server.server import serve as serve_services
 from rpcfw.naming.interface import DEFAULT_PORT, LEASE_S
 from rpcfw.naming.limits import RegistryLimits
 from rpcfw.naming.replicated.machine import RegistryMachine
 from rpcfw.naming.replicated.server import RegistryMember
 from rpcfw.naming.requests import check_lease
-from rpcfw.server import Limits, Server
-from rpcfw.server import serve as serve_services
+from rpcfw.raft import Member, MemberOptions
+from rpcfw.raft.core import Options
 from rpcfw.storage import FileStorage, Storage
 from rpcfw.transport import Transport
-from rpcfw_raft import Member, MemberOptions
-from rpcfw_raft.core import Options
 
 _IDENTITY = "registry.json"
 _FORMAT = 1

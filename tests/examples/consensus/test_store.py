@@ -15,13 +15,13 @@ from examples.consensus.store import sessions as sessions_module
 from examples.consensus.store.client import OutcomeUnknown, Store
 from examples.consensus.store.contract import ChangesGone, LockLost
 from examples.consensus.store.server import serving
+from rpcfw.raft import Member, MemberOptions, Sessions
 from rpcfw.testing import (
     Host,
     SimStorage,
     Simulation,
     simulate,
 )
-from rpcfw_raft import Member, MemberOptions, Sessions
 from tests.examples.consensus.store_cluster import NAMES, SERVERS, connect, leader_of
 
 

@@ -16,6 +16,7 @@ from examples.consensus.store.client import OutcomeUnknown, Store
 from examples.consensus.store.contract import LockLost
 from examples.consensus.store.machine import Entry
 from examples.consensus.store.model import StoreKey
+from rpcfw.raft import Member, MemberOptions, Sessions
 from rpcfw.testing import (
     History,
     Schedule,
@@ -24,7 +25,6 @@ from rpcfw.testing import (
     random_schedule,
     simulate,
 )
-from rpcfw_raft import Member, MemberOptions, Sessions
 from tests.examples.consensus.store_cluster import NAMES, connect, leader_of
 
 

@@ -22,7 +22,7 @@ from examples.consensus.store.commands import (
     encode,
 )
 from examples.consensus.store.machine import MAX_VALUE_BYTES, StoreMachine
-from rpcfw_raft import Sessions, UnknownCommand
+from rpcfw.raft import Sessions, UnknownCommand
 
 
 def run(store: StoreMachine, *commands: AnyCommand) -> list[Result]:

@@ -13,7 +13,7 @@ from examples.transactions.contract import HistoryEntry
 from examples.transactions.log import Superseded
 from examples.transactions.machine import Branch, Decide, Enlist, Event, State
 from examples.transactions.replicated_log import LogMachine, ReplicatedLog
-from rpcfw_raft import UnknownCommand
+from rpcfw.raft import UnknownCommand
 
 
 class Alone:

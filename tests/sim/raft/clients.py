@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import itertools
 
+from rpcfw.raft.core import NotLeader
 from rpcfw.testing import History, Operation
-from rpcfw_raft.core import NotLeader
 from tests.sim.raft.cluster import Cluster, Member
 
 PATIENCE_S = 0.5

@@ -14,7 +14,7 @@ from typing import Any
 
 from examples.consensus.replay.disk import Disk
 from examples.consensus.replay.wording import show
-from rpcfw_raft.core import Entry, Message, Node, Options, Ready, Role, Stored
+from rpcfw.raft.core import Entry, Message, Node, Options, Ready, Role, Stored
 from tests.sim.raft.invariants import Invariants, Violation
 
 TICK_S = 0.01

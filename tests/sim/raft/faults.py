@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from examples.consensus.replay.disk import Disk
-from rpcfw_raft.core import ChangeRefused, Stored
+from rpcfw.raft.core import ChangeRefused, Stored
 from tests.sim.raft.cluster import Cluster, Member
 from tests.sim.raft.lost_disks import Disks, may_be_lost, may_vote
 

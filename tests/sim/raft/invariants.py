@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from rpcfw_raft.core import Entry, Node, Role
+from rpcfw.raft.core import Entry, Node, Role
 
 
 class Violation(AssertionError):

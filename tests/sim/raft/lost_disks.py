@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeAlias
 
 from examples.consensus.replay.disk import Disk
-from rpcfw_raft.core import Configuration, Ready
+from rpcfw.raft.core import Configuration, Ready
 
 Disks: TypeAlias = Mapping[str, tuple[Disk, Iterable[Ready]]]
 """By node, with what is yet to be synced."""

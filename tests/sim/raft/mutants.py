@@ -12,12 +12,12 @@ from typing import Any
 from unittest import mock
 
 from examples.consensus.replay.disk import Disk
-from rpcfw_raft.core import HardState, ReadIndex, Stored
-from rpcfw_raft.core.election import Election
-from rpcfw_raft.core.following import Following
-from rpcfw_raft.core.leadership import Leadership
-from rpcfw_raft.core.node import Node
-from rpcfw_raft.core.replica import Replica
+from rpcfw.raft.core import HardState, ReadIndex, Stored
+from rpcfw.raft.core.election import Election
+from rpcfw.raft.core.following import Following
+from rpcfw.raft.core.leadership import Leadership
+from rpcfw.raft.core.node import Node
+from rpcfw.raft.core.replica import Replica
 from tests.sim.raft import faults
 from tests.sim.raft.scenario import play
 from tests.sim.raft.shuffle import Shuffle

@@ -11,8 +11,8 @@ from __future__ import annotations
 import random
 import sys
 
+from rpcfw.raft.core import Options
 from rpcfw.testing import Simulation, check_kv
-from rpcfw_raft.core import Options
 from tests.sim.raft.clients import KEYS, Clients
 from tests.sim.raft.cluster import TICK_S, Cluster, Member
 from tests.sim.raft.faults import CLOCK_RATIO, Faults

@@ -12,7 +12,7 @@ import random
 from collections import deque
 
 from examples.consensus.replay.disk import Disk
-from rpcfw_raft.core import ChangeRefused, Message, Node, NotLeader, Options, Ready, Role, Stored
+from rpcfw.raft.core import ChangeRefused, Message, Node, NotLeader, Options, Ready, Role, Stored
 from tests.sim.raft.invariants import Invariants, Violation
 from tests.sim.raft.lost_disks import may_be_lost
 

@@ -15,6 +15,8 @@ import zlib
 from typing import Any
 
 import rpcfw
+from rpcfw.raft import Member, MemberOptions, Sessions
+from rpcfw.raft.core import Options
 from rpcfw.testing import (
     Conditions,
     DiskConditions,
@@ -26,8 +28,6 @@ from rpcfw.testing import (
     check_kv,
     random_schedule,
 )
-from rpcfw_raft import Member, MemberOptions, Sessions
-from rpcfw_raft.core import Options
 
 FAULTS_S = 10.0
 RECOVERED_S = 20 * 0.15

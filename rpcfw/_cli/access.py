@@ -1,0 +1,192 @@
+"""The options that name a server: its URL, TLS files, and the credentials and metadata to send.
+
+Every command that talks to a server takes these options through the decorator `asks_server`. Connecting is done in
+`rpcfw._cli.targets`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import logging
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from rpcfw._cli.metadata import TOKEN_VARIABLE, TypedMetadata, read_metadata
+from rpcfw._cli.notation import DEFAULT_ENDPOINT, DEFAULT_REGISTRY
+from rpcfw._cli.output import CommandError, Exit
+from rpcfw._core.endpoint import plain_url, without_password
+
+ENDPOINT_VARIABLE = "RPCFW_ENDPOINT"
+REGISTRY_VARIABLE = "RPCFW_REGISTRY"
+_URL = re.compile(r"""\s*["']?[A-Za-z][A-Za-z0-9+.-]*://""")
+_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:]+\]):\d+")
+
+SERVER_PANEL: dict[str, Any] = {"rich_help_panel": "Server and login"}
+_TLS_FILE: dict[str, Any] = {**SERVER_PANEL, "exists": True, "dir_okay": False, "metavar": "FILE"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Access:
+    """Where to connect, and what to send to be accepted there.
+
+    Attributes:
+        url: of a server or a registry.
+        tls: files with the trusted roots, a certificate and its key; None where the URL's own setting applies.
+        metadata: sent with every call, including the calls that ask the server for its schemas.
+        options: the same as command line options, for a command that the user can copy. Secrets are left out.
+        is_named: False if the user named no server, so that `url` is the default.
+    """
+
+    url: str
+    tls: tuple[Path | None, Path | None, Path | None] = (None, None, None)
+    metadata: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+    options: str = ""
+    is_named: bool = True
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ServerOptions:
+    """The raw values of the options. `access` checks them."""
+
+    endpoint: str | None = None
+    registry: str | None = None
+    metadata: Sequence[str] = dataclasses.field(default=(), repr=False)
+    token_file: Path | None = None
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
+
+    def access(self, place: str = "", *, prefers_registry: bool = False) -> Access:
+        """Choose the server: the one that was named, else the one in the environment, else the default.
+
+        Args:
+            place: the URL given before the other arguments; see `split_url`.
+            prefers_registry: the command is about registries, so their environment variable and default come first.
+
+        Raises:
+            CommandError: two servers were named, or the metadata or token cannot be read.
+        """
+        named = [url for url in (place, self.endpoint, self.registry) if url]
+        if len(named) > 1:
+            both = " and ".join(repr(without_password(url)) for url in named)
+            raise CommandError(f"{both} both say which server to ask; keep one of them", Exit.USAGE)
+        said = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
+        url = said or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
+        sent = read_metadata(self.metadata, self.token_file)
+        return Access(
+            url, (self.ca, self.cert, self.key), sent.values, self._options_to_copy(url, sent), bool(said)
+        )
+
+    def _options_to_copy(self, url: str, sent: TypedMetadata) -> str:
+        options = [] if url == DEFAULT_ENDPOINT else ["--endpoint", shlex.quote(without_password(url))]
+        for name, file in (("--ca", self.ca), ("--cert", self.cert), ("--key", self.key)):
+            options += [] if file is None else [name, shlex.quote(str(file))]
+        return " ".join([*options, *sent.options])
+
+
+def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
+    """Separate the URL that may come first in a command's arguments from the rest of them."""
+    given = [word for word in words if word is not None]
+    if given and (_URL.match(given[0]) or _HOST_AND_PORT.fullmatch(given[0])):
+        return given[0], given[1:]
+    return "", given
+
+
+def _of_environment(*, prefers_registry: bool) -> str:
+    variables = (REGISTRY_VARIABLE, ENDPOINT_VARIABLE) if prefers_registry else (ENDPOINT_VARIABLE,)
+    found = (plain_url(os.environ.get(variable, "")) for variable in variables)
+    return next(filter(None, found), "")
+
+
+_OPTIONS: dict[str, Any] = {
+    "endpoint": Annotated[
+        str | None,
+        typer.Option(
+            *("--endpoint", "-e"),
+            **SERVER_PANEL,
+            metavar="URL",
+            help="The server to call, or a registry such as zeroconf://. It may also be the first argument. "
+            f"Default: {ENDPOINT_VARIABLE} of the environment, else {DEFAULT_ENDPOINT}",
+        ),
+    ],
+    "registry": Annotated[
+        str | None,
+        typer.Option("--registry", **SERVER_PANEL, metavar="URL", help="Like --endpoint, for a registry."),
+    ],
+    "metadata": Annotated[
+        list[str] | None,
+        typer.Option(
+            *("--metadata", "-m"),
+            **SERVER_PANEL,
+            metavar="KEY=VALUE",
+            help="Metadata to send, such as trace=7. KEY=@FILE sends the content of a file.",
+        ),
+    ],
+    "token_file": Annotated[
+        Path | None,
+        typer.Option(
+            "--token-file",
+            **SERVER_PANEL,
+            metavar="FILE",
+            help=f"Log in with the bearer token in this file. Default: {TOKEN_VARIABLE} of the environment",
+        ),
+    ],
+    "ca": Annotated[
+        Path | None,
+        typer.Option(
+            "--ca",
+            **_TLS_FILE,
+            help="PEM file with the roots to trust for tls:// servers. It overrides what their URLs say.",
+        ),
+    ],
+    "cert": Annotated[
+        Path | None, typer.Option("--cert", **_TLS_FILE, help="PEM file with the client's certificate.")
+    ],
+    "key": Annotated[
+        Path | None,
+        typer.Option("--key", **_TLS_FILE, help="The certificate's private key, if it is in another file."),
+    ],
+}
+
+
+def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Give a command the options that name a server. They arrive as its parameter `server`.
+
+    Args:
+        own: options that replace the ones defined here, by name.
+    """
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        typed = inspect.signature(command, eval_str=True)
+        parameters = list[inspect.Parameter]()
+        for parameter in typed.parameters.values():
+            parameters += _parameters({**_OPTIONS, **own}) if parameter.name == "server" else [parameter]
+
+        @functools.wraps(command)
+        def run(**given: Any) -> None:
+            told = {name: given.pop(name) for name in _OPTIONS}
+            log = logging.getLogger("rpcfw")
+            if not (log.handlers or given.get("debug")):
+                log.addHandler(logging.NullHandler())  # the command prints the error itself
+            command(**given, server=ServerOptions(**{**told, "metadata": told["metadata"] or ()}))
+
+        run.__signature__ = typed.replace(parameters=parameters)  # type: ignore[attr-defined]  # what Typer reads
+        run.__annotations__ = {}
+        return run
+
+    return decorate
+
+
+def _parameters(options: Mapping[str, Any]) -> list[inspect.Parameter]:
+    kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
+    return [
+        inspect.Parameter(name, kind, default=None, annotation=option) for name, option in options.items()
+    ]

@@ -1,0 +1,177 @@
+"""`rpcfw bench`: puts load on a method and reports latencies, rates and errors.
+
+The method is looked up as `rpcfw call` does it. One load generator runs in this process, several run in processes of
+their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import gc
+import signal
+from collections.abc import Callable, Sequence
+
+from rpcfw._cli.access import Access
+from rpcfw._cli.bench.generator import BenchTarget, Generator, interface_of, typed_arguments
+from rpcfw._cli.bench.generator_processes import GeneratorProcesses
+from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.report import BenchReport, time_in_words
+from rpcfw._cli.bench.results import Results
+from rpcfw._cli.call.arguments import read_arguments
+from rpcfw._cli.call.show import method_in
+from rpcfw._cli.output import CommandError, Exit, put_rendered, to_json
+from rpcfw._cli.progress import ProgressLine
+from rpcfw._cli.serve.run import loop_factory
+from rpcfw._cli.targets import TargetServers
+from rpcfw._cli.values import ValueProblem
+from rpcfw._core.interface import CallKind, Schema, service_schema
+
+TELL_EVERY_S = 1.0
+"""Interval between progress updates in a terminal. Each takes a millisecond, which delays the calls of that moment."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class BenchOptions:
+    """The options of the command.
+
+    Attributes:
+        access: the server or the registry, and the metadata to send.
+        method: as in `CallOptions`, like `pairs` and `arguments`.
+        plan: the number of calls, and when they start.
+        warm_up_s: time to call without counting, in seconds.
+        timeout_s: of each call; None for the one that the interface declares.
+        connections: number of connections to each server, from each process.
+        processes: number of load generators.
+        interface: ``module:Class`` to call through typed stubs.
+    """
+
+    access: Access
+    method: str
+    plan: Plan
+    pairs: Sequence[str] = ()
+    arguments: str | None = None
+    warm_up_s: float = 0.0
+    timeout_s: float | None = None
+    connections: int = 1
+    processes: int = 1
+    interface: str | None = None
+    as_json: bool = False
+
+
+def bench(options: BenchOptions) -> None:
+    """Run the load and print the report. Exits with `Exit.FAILED` if no call succeeded, and with 130 after Ctrl-C."""
+    _check(options)
+    target = asyncio.run(_resolved(options))
+    progress = ProgressLine(TELL_EVERY_S)
+
+    def tell(results: Results) -> None:
+        progress.show(_so_far(results))
+
+    try:
+        if options.processes == 1:
+            with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
+                results, interrupted = runner.run(_generate(target, options, tell, progress.every_s))
+        else:
+            with GeneratorProcesses(target, options.plan, options.warm_up_s, options.processes) as generators:
+                results, interrupted = generators.run(tell, progress.every_s), generators.interrupted
+    finally:
+        progress.clear()
+    report = BenchReport(target, options.plan, options.processes, options.warm_up_s, results, interrupted)
+    put_rendered(to_json(report.as_data()) if options.as_json else report.as_text())
+    if interrupted:
+        raise KeyboardInterrupt
+    if not results.latencies.count:
+        raise SystemExit(Exit.FAILED)
+
+
+async def _generate(
+    target: BenchTarget, options: BenchOptions, tell: Callable[[Results], None], every_s: float
+) -> tuple[Results, bool]:
+    """Run one load generator in this process."""
+    gc.collect()
+    gc.freeze()  # what is loaded now stays; the collector need not look at it during the measurement
+    loop = asyncio.get_running_loop()
+    async with Generator(target, options.plan) as generator:
+        loop.add_signal_handler(signal.SIGINT, generator.stop)
+        try:
+            await generator.warm_up(options.warm_up_s)
+            return await generator.measure(tell, every_s), generator.stopped
+        finally:
+            loop.remove_signal_handler(signal.SIGINT)
+
+
+async def _resolved(options: BenchOptions) -> BenchTarget:
+    """Look up the method and check the arguments."""
+    async with TargetServers(options.access, tells=not options.as_json) as servers:
+        service, name = await servers.split(options.method)
+        schema = await _schema(servers, service, options.interface)
+    if name is None:
+        message = f"{service} is a service; name a method too: {', '.join(schema['methods'])}"
+        raise CommandError(message, Exit.USAGE)
+    method = method_in(schema, name)
+    _refuse_unmeasurable(schema, method)
+    try:
+        arguments = read_arguments(method, schema["definitions"], options.pairs, document=options.arguments)
+    except ValueProblem as problem:
+        raise CommandError(str(problem), Exit.USAGE) from None
+    if options.interface is not None:
+        _, spec = interface_of(options.interface)
+        typed_arguments(spec.methods[name], arguments)  # reports a mistake here instead of in each process
+    return BenchTarget(
+        options.access.url,
+        schema,
+        name,
+        arguments,
+        options.access.metadata,
+        options.timeout_s,
+        options.interface,
+        options.connections,
+        options.access.tls,
+    )
+
+
+async def _schema(servers: TargetServers, service: str, interface: str | None) -> Schema:
+    if interface is None:
+        return await servers.schema(service)
+    _, spec = interface_of(interface)
+    if spec.name != service:
+        message = f"--interface {interface} is {spec.name}, but the method is of {service}: name the class of {service}"
+        raise CommandError(message, Exit.USAGE)
+    return service_schema(spec)
+
+
+def _refuse_unmeasurable(schema: Schema, method: Schema) -> None:
+    path = f"{schema['service']}/{method['name']}"
+    if CallKind(method["kind"]).streams_in:
+        problem = f"{path} takes a stream, and rpcfw bench sends none"
+    elif method["oneway"]:
+        problem = f"{path} is one-way: without a reply there is no latency to measure"
+    else:
+        return
+    others = [
+        name
+        for name, other in schema["methods"].items()
+        if not CallKind(other["kind"]).streams_in and not other["oneway"]
+    ]
+    raise CommandError(
+        f"{problem}; it can call {', '.join(others) or 'no method of this service'}", Exit.USAGE
+    )
+
+
+def _check(options: BenchOptions) -> None:
+    plan, processes = options.plan, options.processes
+    for option, number in (("--in-flight", plan.in_flight), ("--calls", plan.calls)):
+        if number is not None and number < processes:
+            message = f"--processes {processes} is more than {option} {number}: there is nothing to do for some of them"
+            raise CommandError(message, Exit.USAGE)
+    if plan.rate is not None and not plan.scheduled:
+        raise CommandError(
+            f"--rate {plan.rate:g} in --seconds {plan.seconds:g} is not a single call", Exit.USAGE
+        )
+
+
+def _so_far(results: Results) -> str:
+    rate = results.calls / results.elapsed_s if results.elapsed_s else 0.0
+    p99 = time_in_words(results.latencies.percentile(99)) if results.latencies.count else "-"
+    return f"{results.elapsed_s:.0f} s: {results.calls:,} calls, {rate:,.0f}/s, p99 {p99}, errors {results.failed:,}"

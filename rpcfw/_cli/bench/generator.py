@@ -1,0 +1,237 @@
+"""One load generator: a client that makes the same call again and again, by reflection or by typed stubs.
+
+The call is described by plain data, so that it can be handed to another process. When calls start is decided in
+`rpcfw._cli.bench.load`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+import rpcfw
+from rpcfw._cli.bench.load import Clock, Load, Plan
+from rpcfw._cli.bench.results import Results
+from rpcfw._cli.output import CommandError, Exit
+from rpcfw._cli.serve.app_loader import load as load_target
+from rpcfw._cli.targets import transports_of
+from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
+from rpcfw._client.cluster.node import Node
+from rpcfw._client.stub import Stub, bind_arguments, make_stub
+from rpcfw._core.codec import encode_value, plan_of_arguments
+from rpcfw._core.interface import REQUIRED, MethodSpec, Schema, ServiceSpec, spec_of
+from rpcfw._protocols.native.busy_poller import DEFAULT_TURNS
+from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw.errors import InterfaceError
+from rpcfw.generic import GenericStub, service_from_schema
+
+BUSY_FROM = 32
+"""From this number of calls in flight on, the client does not poll for replies (`busy_poll_turns`). Polling makes no
+difference then, and without it the processor time shows how busy the client is.
+"""
+GRACE_S = DEFAULT_TIMEOUT_S
+"""Seconds that a stream without a timeout of its own may continue after the end of the load."""
+_MARGIN_S = 1.0
+"""Seconds added to a call's timeout, so that it ends by its deadline and counts as an error before it is cancelled."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class BenchTarget:
+    """The call to make, and how to make it.
+
+    Attributes:
+        url: of a server, or of a registry.
+        schema: of the service.
+        method: its name on the wire.
+        arguments: by name, as they are sent.
+        metadata: sent with each call.
+        timeout_s: of each call; None for the one that the interface or the client sets.
+        interface: ``module:Class`` for typed stubs, None for plain values.
+        connections: number of connections to each server.
+        tls: files with the trusted roots, a certificate and its key; None where the URL's own setting applies.
+    """
+
+    url: str
+    schema: Schema
+    method: str
+    arguments: Mapping[str, Any]
+    metadata: Mapping[str, str] = dataclasses.field(repr=False)
+    timeout_s: float | None = None
+    interface: str | None = None
+    connections: int = 1
+    tls: tuple[Path | None, Path | None, Path | None] = (None, None, None)
+
+
+def interface_of(name: str) -> tuple[type, ServiceSpec]:
+    """Return the class that ``module:Class`` names, and its service. Raises CommandError if it is no interface."""
+    found = load_target(name) if ":" in name else None
+    try:
+        if isinstance(found, type):
+            return found, spec_of(found)
+    except InterfaceError:
+        pass
+    raise CommandError(
+        f"--interface {name!r} is no class decorated with @rpcfw.service: write module:Class, such as "
+        "shop.contract:Orders",
+        Exit.USAGE,
+    )
+
+
+def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Convert arguments to the types of the interface. Raises CommandError naming the one that does not fit."""
+    fields = [(parameter.name, parameter.type, parameter.default) for parameter in method.parameters]
+    plan = plan_of_arguments(f"{method.name}_arguments", fields, REQUIRED)
+    data = encode_value(dict(given))
+    try:
+        arguments: tuple[Any, ...] = plan.decode(data)
+    except Exception as error:
+        raise CommandError(f"{method.path}: {plan.decoding_error(error, data)}", Exit.USAGE) from error
+    return arguments
+
+
+class Generator:
+    """Calls a target. Use it as ``async with``, call `warm_up`, then `measure`.
+
+    Args:
+        target: the call to make.
+        plan: the number of calls, and when they start.
+        clock: by default the machine's.
+
+    Raises:
+        CommandError: the interface or the TLS files cannot be used, or the arguments do not fit the interface.
+    """
+
+    def __init__(self, target: BenchTarget, plan: Plan, clock: Clock | None = None) -> None:
+        self._plan = plan
+        self._clock = clock
+        self.stopped = False
+        self._client = _client(target, spins=plan.rate is not None or plan.in_flight < BUSY_FROM)
+        stub, method, arguments = _prepared(target, self._client)
+        self._call = _call(stub, method, arguments)
+        self._grace_s = _grace_s(target.timeout_s or method.timeout_s, method)
+        self._load: Load | None = None
+        self._shares = _Shares(self._client)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._client.close()
+
+    async def warm_up(self, seconds: float) -> None:
+        """Call for this time without counting, then cancel the calls in progress.
+
+        Raises RpcError if the server refuses the call.
+        """
+        if seconds and not self.stopped:
+            plan = dataclasses.replace(self._plan, seconds=seconds, calls=None)
+            self._load = Load(self._call, plan, self._clock, grace_s=0.0)
+            await self._load.run()
+
+    async def measure(self, tell: Callable[[Results], None], every_s: float) -> Results:
+        """Run the plan, and report interim results at intervals. Raises RpcError if the server refuses the call."""
+        if self.stopped:
+            return Results()
+        self._shares.begin()
+        self._load = Load(self._call, self._plan, self._clock, grace_s=self._grace_s)
+        telling = asyncio.get_running_loop().create_task(_keep_telling(self._load, tell, every_s))
+        try:
+            await self._load.run()
+        finally:
+            telling.cancel()
+        self._load.results.nodes = self._shares.counts()
+        return self._load.results
+
+    def stop(self) -> None:
+        """Cancel the calls in progress and start no more."""
+        self.stopped = True
+        if self._load is not None:
+            self._load.stop()
+
+
+class _Shares:
+    """Counts the calls that each node took since `begin`, including nodes that have left the registry since."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._before: dict[Node, int] = {}
+
+    def begin(self) -> None:
+        self._before = {node: _taken(node) for node in self._nodes()}
+
+    def counts(self) -> dict[str, int]:
+        for node in self._nodes():
+            self._before.setdefault(node, 0)
+        found: dict[str, int] = {}
+        for node, before in self._before.items():
+            found[node.address] = found.get(node.address, 0) + _taken(node) - before
+        return found
+
+    def _nodes(self) -> list[Node]:
+        return [node for node in self._client.nodes if isinstance(node, Node)]
+
+
+def _taken(node: Node) -> int:
+    return node.statistics.successes + node.statistics.failures
+
+
+def _client(target: BenchTarget, *, spins: bool) -> Client:
+    """Make a client without retries, so that each call is one request."""
+    return rpcfw.connect(
+        target.url,
+        middleware=(),
+        options=ConnectionOptions(
+            pool_size=target.connections, busy_poll_turns=DEFAULT_TURNS if spins else 0
+        ),
+        transports=transports_of(*target.tls, target.url),
+    )
+
+
+def _prepared(target: BenchTarget, client: Client) -> tuple[Stub, MethodSpec, tuple[Any, ...]]:
+    stub: Any
+    if target.interface is None:
+        spec = service_from_schema(target.schema)
+        method = spec.methods[target.method]
+        arguments = bind_arguments(method, (), dict(target.arguments))
+        stub = GenericStub(client, spec)
+    else:
+        interface, spec = interface_of(target.interface)
+        method = spec.methods[target.method]
+        arguments = typed_arguments(method, target.arguments)
+        stub = make_stub(interface, client)
+    return stub.with_options(timeout_s=target.timeout_s, metadata=target.metadata), method, arguments
+
+
+def _grace_s(timeout_s: float | None, method: MethodSpec) -> float:
+    """How many seconds to wait for calls in progress at the end."""
+    if timeout_s is None and method.kind.streams_out:
+        return GRACE_S
+    return (timeout_s or DEFAULT_TIMEOUT_S) + _MARGIN_S
+
+
+def _call(
+    stub: Stub, method: MethodSpec, arguments: tuple[Any, ...]
+) -> Callable[[Results], Awaitable[object]]:
+    if not method.kind.streams_out:
+        return lambda _: stub._call(method, arguments)
+
+    async def read(results: Results) -> None:
+        items: Any = stub._stream(method, arguments)
+        async with contextlib.aclosing(items):
+            async for _ in items:
+                results.items += 1
+
+    return read
+
+
+async def _keep_telling(load: Load, tell: Callable[[Results], None], every_s: float) -> None:
+    while True:
+        await asyncio.sleep(every_s)
+        tell(load.measure())

@@ -1,0 +1,177 @@
+"""Several load generators at once, each in a process of its own: a client in Python keeps one processor busy at most.
+
+They warm up, wait for each other, and begin together. Each sends its results at intervals, and this process adds them
+up. A generator whose parent process has died ends by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import multiprocessing
+import signal
+import time
+from collections.abc import Callable
+from multiprocessing.connection import Connection, wait
+from multiprocessing.context import SpawnProcess
+from types import FrameType
+from typing import Any
+
+from rpcfw._cli.bench.generator import BenchTarget, Generator
+from rpcfw._cli.bench.load import Plan, share
+from rpcfw._cli.bench.results import Results, merged
+from rpcfw._cli.output import CommandError, Exit
+from rpcfw._cli.serve.run import loop_factory
+from rpcfw.errors import Code, RpcError
+
+_SETTLE_S = 5.0
+"""Seconds that a process has to end after it was told to. Then it is killed."""
+_TELL_EVERY_S = 0.5
+"""Interval between interim results. Each takes a millisecond, which delays the calls of that moment."""
+_GO, _STOP = "go", "stop"
+
+
+class GeneratorProcesses:
+    """Load generators in processes of their own. Use it as ``with``: all processes have ended when the block is left.
+
+    Args:
+        target: the call to make.
+        plan: what all of them do together.
+        warm_up_s: seconds that each generator calls without counting first.
+        processes: number of processes.
+
+    Attributes:
+        interrupted: whether Ctrl-C ended the load.
+    """
+
+    def __init__(self, target: BenchTarget, plan: Plan, warm_up_s: float, processes: int) -> None:
+        self.interrupted = False
+        self._results: dict[Connection, Results] = {}
+        self._processes: list[SpawnProcess] = []
+        context = multiprocessing.get_context("spawn")
+        # The processes inherit that SIGINT is ignored. A terminal sends it to all of them, and only this process should
+        # react.
+        self._handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
+        try:
+            for part in share(plan, processes):
+                ours, theirs = context.Pipe()
+                arguments = (target, part, warm_up_s, theirs)
+                process = context.Process(target=_generate, args=arguments, name="rpcfw-bench", daemon=True)
+                process.start()
+                theirs.close()
+                self._processes.append(process)
+                self._results[ours] = Results()
+        finally:
+            signal.signal(signal.SIGINT, self._interrupt)
+
+    def __enter__(self) -> GeneratorProcesses:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        signal.signal(signal.SIGINT, self._handler)
+        for link in self._results:
+            link.close()
+        for process in self._processes:
+            process.join(_SETTLE_S)
+            process.kill()
+            process.join()
+
+    def run(self, tell: Callable[[Results], None], every_s: float) -> Results:
+        """Wait for all processes. After Ctrl-C the result is what was measured until then.
+
+        Args:
+            tell: called with the sum of the interim results.
+            every_s: interval between these calls, in seconds.
+
+        Raises:
+            RpcError, CommandError: a process could not run the load.
+        """
+        waiting, ready, told_s = set(self._results), 0, math.inf
+        while waiting:
+            for link in wait(list(waiting), every_s):
+                assert isinstance(link, Connection)
+                kind, content = _received(link)
+                if kind == "ready":
+                    ready += 1
+                    if ready == len(self._results):
+                        told_s = time.monotonic()
+                        self._send(_GO)
+                elif kind == "failed":
+                    raise _error(*content)
+                else:
+                    self._results[link] = content
+                    waiting -= {link} if kind == "done" else set()
+            now_s = time.monotonic()
+            if now_s - told_s >= every_s:
+                told_s = now_s
+                tell(merged(self._results.values()))
+        return merged(self._results.values())
+
+    def _interrupt(self, number: int, frame: FrameType | None) -> None:
+        if self.interrupted:
+            raise KeyboardInterrupt
+        self.interrupted = True
+        self._send(_STOP)
+
+    def _send(self, word: str) -> None:
+        for link in self._results:
+            with contextlib.suppress(OSError):  # the process has ended
+                link.send(word)
+
+
+def _received(link: Connection) -> tuple[str, Any]:
+    try:
+        kind, content = link.recv()
+    except (EOFError, OSError):
+        return "failed", ("a process of rpcfw bench ended before its time; was it killed?", None, Exit.FAILED)
+    return kind, content
+
+
+def _error(message: str, code: Code | None, exit_code: Exit) -> Exception:
+    return CommandError(message, exit_code) if code is None else RpcError(code, message)
+
+
+def _generate(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> None:
+    """The main function of a process."""
+    message: tuple[str, Any]
+    try:
+        with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
+            message = ("done", runner.run(_measured(target, plan, warm_up_s, link)))
+    except RpcError as error:
+        message = ("failed", (error.message, error.code, Exit.FAILED))
+    except CommandError as error:
+        message = ("failed", (str(error), None, error.code))
+    except Exception as error:
+        message = ("failed", (f"{type(error).__name__}: {error}", None, Exit.FAILED))
+    with contextlib.suppress(OSError):  # the parent process is gone
+        link.send(message)
+
+
+async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> Results:
+    loop, go = asyncio.get_running_loop(), asyncio.Event()
+
+    async with Generator(target, plan) as generator:
+
+        def heard() -> None:
+            try:
+                word = link.recv()
+            except (EOFError, OSError):
+                loop.remove_reader(link.fileno())
+                word = _STOP
+            if word == _STOP:
+                generator.stop()
+            go.set()
+
+        def tell(results: Results) -> None:
+            with contextlib.suppress(OSError):
+                link.send(("results", results))
+
+        loop.add_reader(link.fileno(), heard)
+        try:
+            await generator.warm_up(warm_up_s)
+            link.send(("ready", None))
+            await go.wait()
+            return await generator.measure(tell, _TELL_EVERY_S)
+        finally:
+            loop.remove_reader(link.fileno())

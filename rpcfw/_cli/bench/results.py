@@ -1,0 +1,107 @@
+"""The results of a load: latencies, errors, and calls that could not be made.
+
+Results of several processes can be added.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable
+
+from rpcfw._cli.bench.histogram import Histogram
+from rpcfw.errors import RpcError
+
+MAX_ERRORS = 100
+"""Number of different errors to count separately. Further ones are counted together."""
+OTHER_ERRORS = "others"
+
+
+@dataclasses.dataclass(slots=True)
+class Failures:
+    """Calls that ended in the same error.
+
+    Attributes:
+        example: the message of one of them.
+        total_s: the sum of their durations.
+    """
+
+    count: int = 0
+    example: str = ""
+    total_s: float = 0.0
+
+
+@dataclasses.dataclass(slots=True)
+class Results:
+    """The results of a load.
+
+    Attributes:
+        latencies: of successful calls, in seconds.
+        delays: open loop: seconds between the time when a call was due and its start.
+        errors: by code, or by class for declared errors.
+        items: number of stream items received.
+        not_started: open loop: calls that were left out because too many were in progress.
+        unfinished: calls in progress when the load ended.
+        elapsed_s: time until the last call ended.
+        cpu_s: processor time that this process used.
+        nodes: number of calls by the address of the server, if there were several.
+    """
+
+    latencies: Histogram = dataclasses.field(default_factory=Histogram)
+    delays: Histogram = dataclasses.field(default_factory=Histogram)
+    errors: dict[str, Failures] = dataclasses.field(default_factory=dict)
+    items: int = 0
+    not_started: int = 0
+    unfinished: int = 0
+    elapsed_s: float = 0.0
+    cpu_s: float = 0.0
+    nodes: dict[str, int] = dataclasses.field(default_factory=dict)
+
+    @property
+    def failed(self) -> int:
+        """Number of calls that ended in an error."""
+        return sum(failures.count for failures in self.errors.values())
+
+    @property
+    def calls(self) -> int:
+        """Number of calls that ended."""
+        return self.latencies.count + self.failed
+
+    def fail(self, error: Exception, took_s: float) -> None:
+        """Record a call that ended in an error."""
+        name, said = type(error).__name__, str(error)
+        if isinstance(error, RpcError):
+            name, said = error.code.name, error.message
+        failures = self._failures(name)
+        failures.count += 1
+        failures.total_s += took_s
+        failures.example = failures.example or said
+
+    def merge(self, other: Results) -> None:
+        """Add the results of another process that ran at the same time."""
+        self.latencies.merge(other.latencies)
+        self.delays.merge(other.delays)
+        for name, theirs in other.errors.items():
+            failures = self._failures(name)
+            failures.count += theirs.count
+            failures.total_s += theirs.total_s
+            failures.example = failures.example or theirs.example
+        self.items += other.items
+        self.not_started += other.not_started
+        self.unfinished += other.unfinished
+        self.elapsed_s = max(self.elapsed_s, other.elapsed_s)
+        self.cpu_s += other.cpu_s
+        for address, count in other.nodes.items():
+            self.nodes[address] = self.nodes.get(address, 0) + count
+
+    def _failures(self, name: str) -> Failures:
+        if name not in self.errors and len(self.errors) >= MAX_ERRORS:
+            name = OTHER_ERRORS
+        return self.errors.setdefault(name, Failures())
+
+
+def merged(parts: Iterable[Results]) -> Results:
+    """Add up the results of several processes."""
+    total = Results()
+    for part in parts:
+        total.merge(part)
+    return total

@@ -1,0 +1,1 @@
+"""The commands that talk to running servers: `rpcfw call`, `list`, `describe` and `services`."""

@@ -1,0 +1,145 @@
+"""`rpcfw call`: makes one call to a running server.
+
+The server's schema tells how, so neither stub nor interface is needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rpcfw._cli.access import Access
+from rpcfw._cli.call.arguments import read_arguments
+from rpcfw._cli.call.item_input import ItemInput
+from rpcfw._cli.call.show import method_in
+from rpcfw._cli.output import CommandError, Exit, put, put_content, put_text, say, say_text, to_json
+from rpcfw._cli.targets import TargetServers
+from rpcfw._cli.values import ValueProblem, ValueReader
+from rpcfw._core.call_route import CallRoute, Note
+from rpcfw._core.interface import Schema
+from rpcfw._core.text.printable import as_line
+from rpcfw.generic import GenericStub, service_from_schema
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CallOptions:
+    """The options of the command. Times are in seconds.
+
+    Attributes:
+        access: the server, and the metadata to send.
+        method: ``Greeter.hello``, ``shop.Orders.get`` or ``shop.Orders/get``.
+        pairs: ``key=value`` arguments, or one JSON list or object with all of them.
+        arguments: a JSON object with more arguments.
+        stdin: read that JSON object from stdin.
+        raw_input: send lines of text unchanged, and bytes in chunks.
+        show_metadata: print the metadata of the reply on stderr.
+        why: print on stderr how the node was chosen and which attempts were made.
+    """
+
+    access: Access
+    method: str
+    pairs: Sequence[str] = ()
+    arguments: str | None = None
+    stdin: bool = False
+    raw_input: bool = False
+    timeout_s: float | None = None
+    show_metadata: bool = False
+    why: bool = False
+    as_json: bool = False
+
+
+def call(options: CallOptions) -> None:
+    """Make the call and print the reply, items of a stream as they arrive."""
+    asyncio.run(_call(options))
+
+
+async def _call(options: CallOptions) -> None:
+    async with TargetServers(options.access, tells=not options.as_json) as servers:
+        service, name = await servers.split(options.method)
+        schema = await servers.schema(service)
+        if name is None:
+            raise CommandError(
+                f"{service} is a service; name a method too: {', '.join(schema['methods'])}", Exit.USAGE
+            )
+        method = method_in(schema, name)
+        try:
+            arguments = _arguments(method, schema["definitions"], options)
+        except ValueProblem as problem:
+            raise CommandError(str(problem), Exit.USAGE) from None
+        replied: dict[str, str | bytes] = {}
+        route = CallRoute()
+        stub = GenericStub(servers.client, service_from_schema(schema)).with_options(
+            timeout_s=options.timeout_s,
+            metadata=options.access.metadata,
+            reply_metadata=replied,
+            route=route if options.why else None,
+        )
+        try:
+            await _print_reply(stub, method, arguments, options.as_json)
+        finally:  # this matters most when the call fails
+            if options.why:
+                _tell_why(route, options.as_json)
+        if options.show_metadata:
+            for key, value in replied.items():
+                say(f"{key}: {value if isinstance(value, str) else to_json(value)}")
+
+
+def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallOptions) -> dict[str, Any]:
+    """The arguments by name; the client's stream is an async iterator. Raises ValueProblem."""
+    stream = next((parameter for parameter in method["parameters"] if parameter.get("stream")), None)
+    pairs, source = options.pairs, None
+    if stream is not None:
+        source, pairs = _input_of(stream, pairs, raw=options.raw_input)
+    elif options.raw_input:
+        raise ValueProblem(f"--raw-input is for a stream that is sent; {method['name']} takes none")
+    stdin = options.stdin and (stream is None or source is not None)
+    found = read_arguments(method, definitions, pairs, document=options.arguments, stdin=stdin)
+    if stream is not None:
+        source = source or ItemInput.of_stdin(raw=options.raw_input)
+        found[stream["name"]] = source.items(ValueReader(definitions), stream["type"])
+    return found
+
+
+def _tell_why(route: CallRoute, as_json: bool) -> None:
+    if as_json:
+        start = route.notes[0].at if route.notes else 0.0
+        notes = [
+            {"at_ms": round((note.at - start) * 1000, 3), "who": note.who, "what": note.what}
+            for note in route.notes
+        ]
+        say(to_json(notes))
+    else:
+        said = CallRoute()
+        said.notes += [Note(note.at, as_line(note.who), as_line(note.what)) for note in route.notes]
+        say_text(str(said) or "there was nothing to decide: the call had only one endpoint")
+
+
+async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, Any], as_json: bool) -> None:
+    name = method["name"]
+    if stub.method(name).kind.streams_out:
+        async with contextlib.aclosing(stub.stream(name, **arguments)) as items:  # type: ignore[type-var]  # a generator
+            async for item in items:
+                put(to_json(item))
+        return
+    reply = await stub.call(name, **arguments)
+    if method["oneway"]:
+        return
+    if isinstance(reply, str) and not as_json:
+        put_content(reply)
+    else:
+        put_text(to_json(reply, indent=None if as_json else 2))
+
+
+def _input_of(stream: Schema, pairs: Sequence[str], *, raw: bool) -> tuple[ItemInput | None, list[str]]:
+    """Separate ``name=@FILE``, the source of the client's stream, from the other arguments.
+
+    The file is None for stdin.
+    """
+    given = [pair for pair in pairs if pair.partition("=")[0].strip() == stream["name"]]
+    if len(given) != 1 or not given[0].partition("=")[2].startswith("@"):
+        return None, [*pairs]
+    path = given[0].partition("=@")[2]
+    return ItemInput.of_file(path, raw=raw), [pair for pair in pairs if pair != given[0]]

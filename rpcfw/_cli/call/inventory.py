@@ -1,0 +1,346 @@
+"""The services in a registry with the state of each server: what the registry lists, combined with what the servers
+answer.
+
+Neither registries nor servers are trusted: the amount of data is limited, and text is made safe for a terminal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import datetime
+from collections.abc import AsyncIterator, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Self
+
+import rpcfw
+from rpcfw._cli.targets import first_snapshot
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._protocols.native.client.channel import Channel
+from rpcfw.errors import RpcError
+from rpcfw.registry import Registration, Registry
+from rpcfw.transport import Transport
+
+POLL_S = 1.25
+"""Interval between questions to a server. Servers accept one ping per second."""
+NAMES_S = 5.0
+"""Interval between questions for the names of services."""
+MAX_SERVICES = 1000
+MAX_SERVERS = 1000
+"""The most servers to ask. Further ones are left out."""
+_AT_A_TIME = 32
+_MAX_BACKOFF_S = 0.8
+
+SERVING, NOT_SERVING, DRAINING = "SERVING", "NOT_SERVING", "DRAINING"
+UNREACHABLE, UNKNOWN = "UNREACHABLE", "UNKNOWN"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ServerState:
+    """The answer of a server.
+
+    Attributes:
+        load: the load that its heartbeat reports; empty if the server could not be asked.
+        services: the services that it serves, with their versions.
+        reason: why it could not be asked.
+        silent: True if the server can never be asked, because it is reached by datagrams.
+    """
+
+    load: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    services: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    reason: str = ""
+    silent: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Entry:
+    """One service at one server.
+
+    Attributes:
+        registration: the entry in the registry.
+        health: SERVING, NOT_SERVING, DRAINING or UNREACHABLE. UNKNOWN if the server has not been or cannot be asked.
+        running: number of calls that the server is handling, for all its services; None if unknown.
+        lag_ms: delay of its event loop; None if unknown.
+        reason: why the service is not SERVING.
+    """
+
+    registration: Registration
+    health: str = UNKNOWN
+    running: int | None = None
+    lag_ms: float | None = None
+    reason: str = ""
+
+    def document(self) -> dict[str, Any]:
+        """The entry as plain data."""
+        said, endpoint = self.registration, self.registration.endpoint
+        return {
+            "service": said.service,
+            "version": said.version,
+            "address": endpoint.address,
+            "weight": endpoint.weight,
+            "labels": dict(endpoint.labels),
+            "instance": said.instance,
+            "started_at": _instant(said.started_at),
+            "health": self.health,
+            "running": self.running,
+            "lag_ms": self.lag_ms,
+            "reason": self.reason,
+        }
+
+
+class StatusClients:
+    """Connections that ask servers for their state. Use it as ``async with``."""
+
+    def __init__(self, timeout_s: float, transports: Mapping[str, Transport] | None = None) -> None:
+        self._timeout_s = timeout_s
+        self._transports = transports
+        self._clients: dict[str, rpcfw.Client] = {}
+        self._slots = asyncio.Semaphore(_AT_A_TIME)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        clients = [*self._clients.values()]
+        self._clients.clear()
+        await asyncio.gather(*(client.close() for client in clients))
+
+    async def ask(self, endpoint: Endpoint) -> ServerState:
+        """Ask a server for its state. Never raises: a server that cannot be reached has a state too."""
+        if endpoint.scheme == "udp":
+            return ServerState(reason="a server that is reached by datagrams cannot be asked", silent=True)
+        try:
+            async with self._slots, asyncio.timeout(self._timeout_s):
+                channel = self._channel(endpoint)
+                connection = await channel.connected()
+                await connection.session.ping()
+                hello = connection.hello
+                served = {name: version for name, (version, _) in hello.services.items()} if hello else {}
+                return ServerState(connection.session.peer_load, served)
+        except TimeoutError:
+            return ServerState(reason=f"no answer within {self._timeout_s:g} s (--timeout)")
+        except RpcError as error:
+            return ServerState(reason=error.message)
+        except (ConnectionError, ValueError) as error:
+            return ServerState(reason=str(error))
+
+    async def forget(self, address: str) -> None:
+        """Close the connection to a server."""
+        client = self._clients.pop(address, None)
+        if client is not None:
+            await client.close()
+
+    def _channel(self, endpoint: Endpoint) -> Channel:
+        client = self._clients.get(endpoint.address)
+        if client is None:
+            options = rpcfw.ConnectionOptions(max_backoff_s=_MAX_BACKOFF_S, attempt_s=self._timeout_s)
+            client = self._clients[endpoint.address] = rpcfw.connect(
+                endpoint, options=options, transports=self._transports
+            )
+        (channel,) = client.nodes
+        assert isinstance(channel, Channel)
+        return channel
+
+
+async def take_inventory(
+    registry: Registry,
+    names: Sequence[str],
+    timeout_s: float,
+    where: str,
+    transports: Mapping[str, Transport] | None = None,
+) -> list[Entry]:
+    """List these services, or all, with the state of each server.
+
+    Raises RpcError if the registry cannot be asked, or does not list the names of services.
+    """
+    wanted = names or await service_names(registry, timeout_s, where)
+    snapshots = await asyncio.gather(*(first_snapshot(registry, name, timeout_s, where) for name in wanted))
+    listed = in_order(registration for snapshot in snapshots for registration in snapshot)
+    endpoints = {registration.endpoint.address: registration.endpoint for registration in listed}
+    async with StatusClients(timeout_s, transports) as clients:
+        states = await asyncio.gather(*map(clients.ask, endpoints.values()))
+    by_address = dict(zip(endpoints, states, strict=True))
+    return [entry_of(registration, by_address[registration.endpoint.address]) for registration in listed]
+
+
+async def service_names(registry: Registry, timeout_s: float, where: str) -> list[str]:
+    """Ask a registry for the names of its services. Raises RpcError."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return sorted(await registry.services())[:MAX_SERVICES]
+    except TimeoutError:
+        problem = registry.problem or f"it did not answer within {timeout_s:g} s"
+        raise RpcError(rpcfw.Code.UNAVAILABLE, f"nothing can be learnt from {where}: {problem}") from None
+
+
+class LiveInventory:
+    """An inventory that stays current. Use it as ``async with`` and iterate over it: each change and each poll gives a
+    new list.
+
+    Entering raises RpcError if the registry does not list the names of services. If the registry cannot be reached,
+    entering waits for it.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        names: Sequence[str],
+        timeout_s: float,
+        where: str,
+        transports: Mapping[str, Transport] | None = None,
+    ) -> None:
+        self._registry = registry
+        self._names = names
+        self._timeout_s = timeout_s
+        self._where = where
+        self._clients = StatusClients(timeout_s, transports)
+        self._listed: dict[str, frozenset[Registration]] = {}
+        self._states: dict[str, ServerState] = {}
+        self._following: dict[str, asyncio.Task[None]] = {}
+        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._naming: asyncio.Task[None] | None = None
+        self._news = asyncio.Event()
+        self._problem = ""
+
+    @property
+    def problem(self) -> str:
+        """Why the list may be out of date, as a sentence; empty if it is not."""
+        return self._problem or self._registry.problem
+
+    @property
+    def silent(self) -> bool:
+        """Whether the registry has not answered yet, so that an empty list means nothing."""
+        unheard = [name for name in self._names if name not in self._listed]
+        return bool(unheard) if self._names else bool(self._problem and not self._listed)
+
+    async def __aenter__(self) -> Self:
+        loop = asyncio.get_running_loop()
+        for name in self._names:
+            self._follow(name)
+        if not self._names:
+            try:
+                self._follow_all(await service_names(self._registry, self._timeout_s, self._where))
+            except RpcError as error:
+                if error.code is not rpcfw.Code.UNAVAILABLE:
+                    raise
+                self._problem = error.message
+            self._naming = loop.create_task(self._look_for_names())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        tasks = [*self._following.values(), *self._asking.values()]
+        tasks += [self._naming] if self._naming is not None else []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._clients.__aexit__(kind, error, trace)
+
+    async def __aiter__(self) -> AsyncIterator[list[Entry]]:
+        loop = asyncio.get_running_loop()
+        while True:
+            self._news.clear()
+            listed = in_order(registration for snapshot in self._listed.values() for registration in snapshot)
+            await self._ask_these({one.endpoint.address: one.endpoint for one in listed})
+            yield [entry_of(one, self._states.get(one.endpoint.address)) for one in listed]
+            until = loop.time() + POLL_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(until):
+                    await self._news.wait()
+
+    async def _look_for_names(self) -> None:
+        while True:
+            await asyncio.sleep(NAMES_S)
+            try:
+                self._follow_all(await service_names(self._registry, self._timeout_s, self._where))
+                self._problem = ""
+            except RpcError as error:
+                self._problem = error.message
+
+    def _follow_all(self, names: Sequence[str]) -> None:
+        for name in names:
+            if name not in self._following and len(self._following) < MAX_SERVICES:
+                self._follow(name)
+
+    def _follow(self, name: str) -> None:
+        self._following[name] = asyncio.get_running_loop().create_task(self._watch(name))
+
+    async def _watch(self, name: str) -> None:
+        watch: Any = self._registry.watch(name)
+        async with contextlib.aclosing(watch) as snapshots:
+            async for snapshot in snapshots:
+                self._listed[name] = snapshot
+                self._news.set()
+
+    async def _ask_these(self, endpoints: Mapping[str, Endpoint]) -> None:
+        """Keep asking the servers that are listed now, and stop asking the others."""
+        for address in [address for address in self._asking if address not in endpoints]:
+            self._asking.pop(address).cancel()
+            self._states.pop(address, None)
+            await self._clients.forget(address)
+        for address, endpoint in endpoints.items():
+            if address not in self._asking:
+                self._asking[address] = asyncio.get_running_loop().create_task(self._keep_asking(endpoint))
+
+    async def _keep_asking(self, endpoint: Endpoint) -> None:
+        address = endpoint.address
+        while True:
+            before = self._states.get(address)
+            state = self._states[address] = await self._clients.ask(endpoint)
+            if before is None or _changed(before, state):
+                self._news.set()
+            await asyncio.sleep(POLL_S)
+
+
+def _changed(before: ServerState, after: ServerState) -> bool:
+    """Whether a change is worth showing at once instead of at the next poll."""
+    told = [(bool(a.reason), a.load.get("draining"), a.load.get("unhealthy")) for a in (before, after)]
+    return told[0] != told[1]
+
+
+def in_order(registrations: Any) -> list[Registration]:
+    """Sort registrations by service and address, and cut the list at `MAX_SERVERS`."""
+    found: list[Registration] = sorted(registrations, key=lambda one: (one.service, str(one.endpoint)))
+    return found[:MAX_SERVERS]
+
+
+def entry_of(registration: Registration, state: ServerState | None) -> Entry:
+    """Combine a registration with the state of its server, which is None until the server has answered."""
+    if state is None:
+        return Entry(registration, reason="not asked yet")
+    if state.reason:
+        return Entry(registration, UNKNOWN if state.silent else UNREACHABLE, reason=state.reason)
+    load, name = state.load, registration.service
+    if not registration.version:  # registries that people write by hand have no versions
+        registration = dataclasses.replace(registration, version=state.services.get(name, ""))
+    running, lag_s = load.get("running"), load.get("lag_s")
+    unhealthy = load.get("unhealthy")
+    health, reason = SERVING, ""
+    if state.services and name not in state.services:
+        health, reason = (
+            NOT_SERVING,
+            f"the server has no {name}; it serves {', '.join(sorted(state.services))}",
+        )
+    elif load.get("draining") is True:
+        health, reason = DRAINING, "the server is shutting down"
+    elif isinstance(unhealthy, list) and name in unhealthy:
+        health, reason = NOT_SERVING, "the server reports it as unhealthy"
+    return Entry(
+        registration,
+        health,
+        running if isinstance(running, int) else None,
+        round(lag_s * 1000, 3) if isinstance(lag_s, int | float) else None,
+        reason,
+    )
+
+
+def _instant(seconds: float) -> str | None:
+    if not seconds:
+        return None
+    with contextlib.suppress(ValueError, OverflowError, OSError):
+        return datetime.datetime.fromtimestamp(seconds, datetime.UTC).isoformat(timespec="seconds")
+    return None

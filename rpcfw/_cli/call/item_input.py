@@ -1,0 +1,169 @@
+"""Reading the items of a stream that a command sends, from stdin or a file.
+
+A stream of text takes plain lines; all other streams take one JSON value per line. If the first line of a text stream
+is a JSON string, all lines are read as JSON, so that the output of another program can be piped in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.values import ValueProblem, ValueReader
+from rpcfw._core.interface import Schema
+from rpcfw._core.text.text_input import TextError, json_of, lines_of
+
+_AHEAD = 64
+"""Number of lines read ahead of the server."""
+_PIECE_BYTES = 64 * 1024
+Read = Callable[[int], bytes]
+
+
+class ItemInput:
+    """The source of a stream's items.
+
+    Args:
+        name: for errors: ``stdin``, or the path of the file.
+        opened: opens the file. It is called in a thread.
+        raw: send lines of text unchanged, even in quotes, and bytes in chunks of any size.
+    """
+
+    def __init__(self, name: str, opened: Callable[[], AbstractContextManager[Any]], *, raw: bool) -> None:
+        self._name = name
+        self._opened = opened
+        self._raw = raw
+
+    @classmethod
+    def of_stdin(cls, *, raw: bool) -> ItemInput:
+        """This process's stdin."""
+        # Without the buffer: at exit, the interpreter would wait for its lock as long as a terminal sends nothing.
+        source: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
+        return cls("stdin", lambda: contextlib.nullcontext(source), raw=raw)
+
+    @classmethod
+    def of_file(cls, path: str, *, raw: bool) -> ItemInput:
+        """A file or a named pipe. Raises ValueProblem if it does not exist."""
+        file = Path(path).expanduser()
+        if not file.exists() or file.is_dir():
+            raise ValueProblem(f"@{path}: no such file; name a file after the @")
+        return cls(path, lambda: io.FileIO(file), raw=raw)
+
+    def items(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
+        """The items as they are sent. Iterating raises CommandError naming the line that does not fit."""
+        if self._name == "stdin" and sys.stdin.isatty():
+            form = "line of text" if _is_text(schema) else "JSON value per line"
+            say(f"reading items from this terminal, one {form}; end with Ctrl-D")
+        if schema["kind"] == "bytes" and self._raw:
+            return self._read(lambda read: iter(lambda: read(_PIECE_BYTES), b""))
+        if _is_text(schema):
+            return self._texts(reader, schema)
+        if self._raw:
+            raise CommandError("--raw-input is for streams of text or bytes; leave it out here", Exit.USAGE)
+        return self._values(reader, schema, self._lines())
+
+    async def _texts(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
+        """Read plain lines, or JSON strings if the first line is one."""
+        is_first = True
+        # the text after the last line break is an empty line too, so report one only when another line follows
+        empty = 0
+        async with contextlib.aclosing(self._lines()) as lines:  # type: ignore[type-var]  # a generator
+            async for number, line in lines:
+                if not line:
+                    empty += 1
+                    continue
+                if is_first and not self._raw and _is_json_text(line, schema):
+                    async for item in self._values(reader, schema, lines, first=(number, line)):
+                        yield item
+                    return
+                for _ in range(empty):
+                    yield ""
+                is_first, empty = False, 0
+                yield line
+        for _ in range(empty - 1):
+            yield ""
+
+    async def _values(
+        self,
+        reader: ValueReader,
+        schema: Schema,
+        lines: AsyncIterator[tuple[int, str]],
+        first: tuple[int, str] | None = None,
+    ) -> AsyncIterator[Any]:
+        """Read one JSON value per line. Empty lines are skipped."""
+        if first is not None:
+            yield self._value(reader, schema, *first)
+        async for number, line in lines:
+            if line.strip():
+                yield self._value(reader, schema, number, line)
+
+    def _value(self, reader: ValueReader, schema: Schema, number: int, line: str) -> Any:
+        try:
+            return reader.from_json(json_of(line), schema, "item")
+        except TextError as error:
+            fix = "write one value per line, text in double quotes"
+            if _is_text(schema):
+                fix = "the first line is, so all have to be; --raw-input sends each line as text"
+            message = f"line {number} of {self._name} is not JSON ({error.reason}); {fix}"
+            raise CommandError(message, Exit.USAGE) from None
+        except ValueProblem as problem:
+            raise CommandError(f"line {number} of {self._name}: {problem}", Exit.USAGE) from None
+
+    async def _lines(self) -> AsyncIterator[tuple[int, str]]:
+        number = 0
+        async for line in self._read(lines_of):
+            number += 1
+            yield number, line
+
+    async def _read(self, parts_of: Callable[[Read], Iterator[Any]]) -> AsyncIterator[Any]:
+        """Yield parts as they arrive.
+
+        A thread reads, because nothing else works for files, pipes and terminals alike.
+        """
+        loop = asyncio.get_running_loop()
+        parts: asyncio.Queue[tuple[Any, CommandError | None]] = asyncio.Queue()
+        room = threading.Semaphore(_AHEAD)
+
+        def read() -> None:
+            # the loop is closed, so nothing reads the rest
+            with contextlib.suppress(RuntimeError, ValueError):
+                end = CommandError("")
+                try:
+                    with self._opened() as file:
+                        for part in parts_of(file.read):
+                            room.acquire()
+                            loop.call_soon_threadsafe(parts.put_nowait, (part, None))
+                except (TextError, OSError) as error:
+                    end = CommandError(f"{self._name}, {error}", Exit.USAGE)
+                loop.call_soon_threadsafe(parts.put_nowait, (None, end))
+
+        threading.Thread(target=read, name="rpcfw-input", daemon=True).start()
+        while True:
+            part, end = await parts.get()
+            if end is not None:
+                break
+            room.release()
+            yield part
+        if str(end):
+            raise end
+
+
+def _is_text(schema: Schema) -> bool:
+    if schema["kind"] == "union":
+        return {member["kind"] for member in schema["members"]} == {"str", "null"}
+    return bool(schema["kind"] == "str")
+
+
+def _is_json_text(line: str, schema: Schema) -> bool:
+    try:
+        value = json_of(line)
+    except TextError:
+        return False
+    return isinstance(value, str) or (value is None and schema["kind"] == "union")

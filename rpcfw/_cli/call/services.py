@@ -1,0 +1,207 @@
+"""`rpcfw services`: shows which servers offer which services, as a table, a live table or JSON."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import math
+import shutil
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from rpcfw._cli.access import Access
+from rpcfw._cli.call.inventory import Entry, LiveInventory, take_inventory
+from rpcfw._cli.output import CommandError, Exit, put, put_table, say, table_of, to_json
+from rpcfw._cli.targets import TargetServers, opened, transports_of
+from rpcfw._core.endpoint import SCHEMES
+from rpcfw._core.endpoint import without_password as shown
+from rpcfw._core.text.printable import as_cell, as_line
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry import Registry, StaticRegistry
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+HEADERS = (
+    *(
+        "SERVICE",
+        "VERSION",
+        "ADDRESS",
+        "HEALTH",
+        "RUNNING",
+        "LAG",
+        "WEIGHT",
+        "LABELS",
+        "INSTANCE",
+        "UP SINCE",
+    ),
+    "NOTE",
+)
+_SPARED = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
+"""Columns to leave out in a narrow terminal, in this order."""
+_GAP = 3
+_NOTE_WIDTH = 40
+"""Width that stays reserved for reasons, if there are any."""
+_LONGEST = 60
+"""Longest text of a cell. Text from the network may have any length."""
+
+
+def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
+    """Print the table once."""
+    url, transports = access.url, transports_of(*access.tls, access.url)
+
+    async def take() -> list[Entry]:
+        registry = await _registry_at(access, timeout_s)
+        try:
+            return await take_inventory(registry, names, timeout_s, shown(url), transports)
+        finally:
+            await registry.close()
+
+    try:
+        entries = asyncio.run(take())
+    except RpcError as error:
+        raise _named(error, url) from error
+    if as_json:
+        put(to_json([entry.document() for entry in entries]))
+    elif entries:
+        put_table(*_table(entries))
+    else:
+        say(_nothing(url, names))
+
+
+def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
+    """Keep printing the table as it changes, until interrupted."""
+    try:
+        asyncio.run(_watch_on(access, names, as_json, timeout_s))
+    except RpcError as error:
+        raise _named(error, access.url) from error
+
+
+async def _registry_at(access: Access, timeout_s: float) -> Registry:
+    """Open the registry, or make one that lists the services of the server at this URL."""
+    if not access.url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
+        return opened(access.url)
+    async with TargetServers(access, timeout_s) as servers:
+        return StaticRegistry({info.name: [access.url] for info in await servers.infos()})
+
+
+async def _watch_on(access: Access, names: Sequence[str], as_json: bool, timeout_s: float) -> None:
+    url, transports = access.url, transports_of(*access.tls, access.url)
+    registry = await _registry_at(access, timeout_s)
+    try:
+        async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
+            screen = _json_lines if as_json else _on_terminal if sys.stdout.isatty() else _on_change
+            await screen(live, url, names)
+    finally:
+        await registry.close()
+
+
+async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+    async for entries in live:
+        put(to_json([entry.document() for entry in entries]))
+
+
+async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+    """For a file or a pipe: print the table again whenever something other than the load has changed."""
+    told: object = None
+    async for entries in live:
+        known = [(entry.registration, entry.health, entry.reason) for entry in entries]
+        if (known, live.problem, live.silent) == told:
+            continue
+        told = known, live.problem, live.silent
+        put(f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S}  {_state(live, url)}")
+        if entries:
+            put_table(*_table(entries))
+        elif not live.silent:
+            put(_nothing(url, names))
+
+
+async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+    from rich.console import Console, Group
+    from rich.live import Live
+    from rich.text import Text
+
+    console = Console(highlight=False)
+    with Live(console=console, auto_refresh=False, transient=False) as screen:
+        async for entries in live:
+            parts: list[RenderableType] = [table_of(*_table(entries))]
+            if not entries:
+                parts = [Text(as_line(_state(live, url) if live.silent else _nothing(url, names)))]
+            parts += [Text(), Text(as_line(_footing(live, url, entries)))]
+            screen.update(Group(*parts), refresh=True)
+
+
+def _state(live: LiveInventory, url: str) -> str:
+    """The registry, and why its list may be out of date."""
+    if live.problem:
+        return f"{shown(url)} cannot be asked: {live.problem}"
+    return f"{shown(url)} has not answered yet" if live.silent else shown(url)
+
+
+def _footing(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
+    servers = len({entry.registration.endpoint.address for entry in entries})
+    time = f"{datetime.datetime.now().astimezone():%H:%M:%S}"
+    return (
+        f"{time}  {shown(url)}  {servers} servers{'  ' + live.problem if live.problem else ''}  Ctrl-C ends"
+    )
+
+
+def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
+    """Headers and rows, with as many columns as fit into the terminal."""
+    columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
+    room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
+    note = min(_NOTE_WIDTH, max(map(len, columns[-1])))
+    for name in _SPARED:
+        if sum(max(map(len, column)) + _GAP for column in columns[:-1]) + note <= room:
+            break
+        columns = [column for column in columns if column[0] != name]
+    headers, *rows = map(list, zip(*columns, strict=True))
+    return headers, rows
+
+
+def _row(entry: Entry) -> tuple[str, ...]:
+    said, endpoint = entry.registration, entry.registration.endpoint
+    labels = ",".join(f"{name}={value}" for name, value in sorted(endpoint.labels.items()))
+    cells = (
+        said.service,
+        said.version,
+        endpoint.address,
+        entry.health,
+        "-" if entry.running is None else str(entry.running),
+        "-" if entry.lag_ms is None else f"{entry.lag_ms:.1f} ms",
+        str(endpoint.weight),
+        labels or "-",
+        said.instance[:8] or "-",
+        _since(said.started_at),
+    )
+    return (*(_fit(cell, _LONGEST) for cell in cells), _fit(entry.reason, 4 * _LONGEST))
+
+
+def _since(seconds: float) -> str:
+    with contextlib.suppress(ValueError, OverflowError, OSError):
+        if seconds:
+            return f"{datetime.datetime.fromtimestamp(seconds).astimezone():%Y-%m-%d %H:%M:%S}"
+    return "-"
+
+
+def _fit(text: str, longest: int) -> str:
+    """Text from the network as one line of limited length."""
+    plain = as_cell(text)
+    return plain if len(plain) <= longest else f"{plain[: longest - 3]}..."
+
+
+def _nothing(url: str, names: Sequence[str]) -> str:
+    what = f"no server of {', '.join(names)}" if names else "no service"
+    return f"{what} is registered at {shown(url)}"
+
+
+def _named(error: RpcError, url: str) -> Exception:
+    """Add advice to the error if the registry does not list the names of services."""
+    if error.code is not Code.UNIMPLEMENTED:
+        return error
+    return CommandError(
+        f"{shown(url)} does not list its services; name those you mean: rpcfw services SERVICE --registry URL",
+        Exit.USAGE,
+    )

@@ -1,0 +1,87 @@
+"""`rpcfw list` and `rpcfw describe`: show the services of a running server."""
+
+from __future__ import annotations
+
+import asyncio
+
+from rpcfw._cli.access import Access
+from rpcfw._cli.notation import indented, messages, remarks, sample_call, signature
+from rpcfw._cli.output import CommandError, Exit, put, put_table, put_text, say, suggestion, to_json
+from rpcfw._cli.targets import TargetServers
+from rpcfw._core.interface import Schema
+from rpcfw._core.interface.schema_file import document_of
+from rpcfw._core.text.printable import as_line
+
+
+def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
+    """Print one line per service."""
+
+    async def ask() -> list[Schema]:
+        async with TargetServers(access, timeout_s, tells=not as_json) as servers:
+            return [
+                {"name": s.name, "version": s.version, "methods": s.methods, "doc": s.doc}
+                for s in await servers.infos()
+            ]
+
+    found = asyncio.run(ask())
+    if as_json:
+        put(to_json(found))
+        return
+    rows = [(s["name"], s["version"], str(len(s["methods"])), s["doc"].partition("\n")[0]) for s in found]
+    put_table(("SERVICE", "VERSION", "METHODS", "ABOUT"), rows)
+    if found:
+        again = f" {access.options}" if access.options else ""
+        say("", f"rpcfw describe {found[0]['name']}{again} shows its methods")
+
+
+def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool, timeout_s: float) -> None:
+    """Print a service, one of its methods, or everything that the server has."""
+
+    async def ask() -> tuple[list[Schema], str | None]:
+        async with TargetServers(access, timeout_s, tells=not as_json) as servers:
+            if name is None:
+                return [await servers.schema(service.name) for service in await servers.infos()], None
+            service, method = await servers.split(name)
+            return [await servers.schema(service)], method
+
+    schemas, method = asyncio.run(ask())
+    if as_schema and method is not None:
+        raise CommandError(
+            f"--schema is of a whole service: rpcfw describe {schemas[0]['service']} --schema", Exit.USAGE
+        )
+    if as_schema:
+        put_text(to_json(document_of(schemas), indent=2))
+    elif as_json:
+        put(to_json(_chosen(schemas[0], method) if name else schemas))
+    else:
+        put_text("\n\n".join(_in_words(_chosen(schema, method), access.options) for schema in schemas))
+
+
+def method_in(schema: Schema, name: str) -> Schema:
+    """The schema of a method. Raises CommandError naming the methods that exist."""
+    found: Schema | None = schema["methods"].get(name)
+    if found is None:
+        known = ", ".join(schema["methods"])
+        raise CommandError(
+            f"{schema['service']} has no method {name!r}; it has {known}{suggestion(name, schema['methods'])}",
+            Exit.REFUSED,
+        )
+    return found
+
+
+def _chosen(schema: Schema, method: str | None) -> Schema:
+    return schema if method is None else {**schema, "methods": {method: method_in(schema, method)}}
+
+
+def _in_words(schema: Schema, options: str) -> str:
+    methods, definitions = schema["methods"], schema["definitions"]
+    parts = [as_line(f"service {schema['service']} {schema['version']}")]
+    if schema["doc"]:
+        parts.append(indented(schema["doc"]))
+    for method in methods.values():
+        lines = [indented(signature(method, definitions))]
+        lines += [indented(method["doc"], 8)] if method["doc"] else []
+        lines += [as_line(f"        [{'; '.join(remarks(method))}]")] if remarks(method) else []
+        parts.append("\n".join(lines))
+    parts += [indented(message) for message in messages(schema, methods)]
+    return "\n\n".join([*parts, as_line(f"try: {sample_call(schema)}{f' {options}' if options else ''}")])

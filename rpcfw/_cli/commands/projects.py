@@ -1,0 +1,92 @@
+"""The arguments, options and help of `rpcfw new`, `gen` and `check`, which work on files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from rpcfw._cli.options import DebugOption, JsonOption, WidthOption
+from rpcfw._cli.output import reporting
+
+
+def new(
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Name of the folder and, capitalised, of the service.")
+    ],
+    debug: DebugOption = False,
+) -> None:
+    """Create a small project that runs as it is: interface, server, client, tests.
+
+    Existing files are never overwritten.
+
+    Examples:
+      rpcfw new greeter
+      cd greeter && rpcfw run server.py
+    """
+    with reporting(debug=debug):
+        from rpcfw._cli.scaffold import new as write_project
+
+        write_project(name, Path())
+
+
+def gen(  # noqa: PLR0913  # an option each
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="PACKAGE_OR_MODULE", help="Where interfaces are declared: shop, shop/contract.py"
+        ),
+    ],
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", metavar="DIR", help="A folder for generated files only.")
+    ] = None,
+    check: Annotated[
+        bool, typer.Option("--check", help="Write nothing; exit with 5 if something would change.")
+    ] = False,
+    schema: Annotated[
+        bool, typer.Option("--schema", help="Print the schema instead, as rpcfw check reads it.")
+    ] = False,
+    width: WidthOption = 110,
+    json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """Generate client stubs, async and blocking, and server skeletons for interfaces.
+
+    Commit the generated files. In CI, gen --check fails if they are stale.
+
+    Examples:
+      rpcfw gen shop.contract -o shop/stubs
+      rpcfw gen shop.contract -o shop/stubs --check
+      rpcfw gen shop.contract --schema > released.json
+    """
+    with reporting(as_json=json, debug=debug):
+        from rpcfw._cli import gen as generator
+
+        if schema:
+            generator.print_schema(target)
+        else:
+            act = generator.check_files if check else generator.generate_files
+            act(target, generator.output_folder(output), width=width, as_json=json)
+
+
+def check(
+    old: Annotated[
+        str, typer.Argument(metavar="OLD", help="A module, a package, a folder, or a schema file (*.json).")
+    ],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The same for the new version.")],
+    json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """Compare two versions of interfaces, and show which changes break compatibility.
+
+    A change is safe if old and new clients work with old and new servers.
+
+    Examples:
+      rpcfw check released.json shop.contract
+      rpcfw check ../shop-1.0/shop shop --json
+    """
+    with reporting(as_json=json, debug=debug):
+        from rpcfw._cli.gen import check_versions
+
+        check_versions(old, new, as_json=json)

@@ -1,0 +1,104 @@
+"""The arguments, options and help of `rpcfw sim`, which runs simulated scenarios.
+
+`rpcfw._cli.scenarios` does the work. It is imported when a scenario runs, so that help and completion stay fast.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from rpcfw._cli.help_page import Command, Group
+from rpcfw._cli.options import DebugOption, JsonOption
+from rpcfw._cli.output import EXIT_CODES_SHORT, CommandError, Exit, reporting
+
+DEFAULT_SEEDS = 100
+
+app = typer.Typer(
+    cls=Group,
+    help="Run scenarios on a simulated cluster, in virtual time, with many seeds or with one.",
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+)
+
+
+@app.callback()
+def options() -> None:
+    """With a callback, `run` stays a subcommand although it is the only one. The help text is that of `app`."""
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def run(  # noqa: PLR0913  # an option each
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="TARGET",
+            help="An async function that takes a Simulation: shop.py:crash, tests.shop:crash",
+        ),
+    ],
+    seeds: Annotated[
+        int | None,
+        typer.Option("--seeds", min=1, metavar="N", help=f"Number of seeds. Default: {DEFAULT_SEEDS}"),
+    ] = None,
+    first: Annotated[
+        int | None, typer.Option("--first", metavar="SEED", help="The first seed. Default: 0")
+    ] = None,
+    jobs: Annotated[
+        int | None,
+        typer.Option("--jobs", "-j", min=1, metavar="N", help="Processes. Default: one per processor."),
+    ] = None,
+    limit_s: Annotated[
+        float | None,
+        typer.Option(
+            "--limit",
+            min=0.001,
+            metavar="SECONDS",
+            help="Real seconds after which a seed counts as failed. Default: 300",
+        ),
+    ] = None,
+    seed: Annotated[
+        int | None,
+        typer.Option("--seed", metavar="SEED", help="Replay this seed only, and show what happened."),
+    ] = None,
+    trace: Annotated[
+        bool, typer.Option("--trace", help="With --seed: print the whole timeline, even if it passes.")
+    ] = False,
+    html: Annotated[
+        Path | None,
+        typer.Option("--html", metavar="FILE", help="With --seed: write the timeline as a web page."),
+    ] = None,
+    json: JsonOption = False,
+    debug: DebugOption = False,
+) -> None:
+    """Run a scenario with many seeds, or replay one of them.
+
+    A scenario is an async function that takes a Simulation of rpcfw.testing. It
+    sets up hosts, injects faults, and asserts what must hold. The same seed gives
+    the same run, in every process.
+
+    Failing seeds are listed, each with the command that replays it, and the exit
+    code is 1. A failing replay prints the end of its timeline.
+
+    Examples:
+      rpcfw sim run shop.py:partition --seeds 1000 --jobs 2
+      rpcfw sim run shop.py:partition --seed 417
+      rpcfw sim run shop.py:partition --seed 417 --trace --html timeline.html
+      rpcfw sim run tests.shop:partition --seeds 200 --first 1000 --json
+    """
+    with reporting(as_json=json, debug=debug):
+        from rpcfw._cli import scenarios
+
+        if seed is None:
+            if trace or html is not None:
+                option = "--trace" if trace else "--html"
+                raise CommandError(f"{option} is about one run: say which with --seed SEED", Exit.USAGE)
+            begin = first or 0
+            numbers = range(begin, begin + (seeds or DEFAULT_SEEDS))
+            scenarios.play_many(target, numbers, jobs=jobs, as_json=json, limit_s=limit_s)
+        else:
+            if seeds is not None or first is not None or jobs is not None or limit_s is not None:
+                message = "--seed plays one run: leave out --seeds, --first, --jobs and --limit"
+                raise CommandError(message, Exit.USAGE)
+            scenarios.replay(target, seed, whole=trace, page=html, as_json=json)

@@ -1,0 +1,70 @@
+"""`rpcfw gen` and `rpcfw check`: run the code generator and print its results as text or JSON."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from rpcfw._cli.output import CommandError, Exit, put, put_text, say, to_json
+from rpcfw._core.interface.schema_file import document_of
+from rpcfw_codegen import check, generate, schemas_of, stale, write
+
+
+def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
+    """Write stubs and skeletons, and print which files changed."""
+    files = generate(target, output, width=width)
+    changed = write(files)
+    if as_json:
+        put(
+            to_json({"files": [str(file.path) for file in files], "changed": [str(path) for path in changed]})
+        )
+        return
+    for path in changed:
+        put(f"{'wrote' if path.exists() else 'removed'} {_shown(path)}")
+    if not changed:
+        put(f"{_shown(files[0].path.parent)} is up to date")
+
+
+def check_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
+    """Compare the files on disk with what would be generated. Exits with `Exit.DIFFERS` if any is stale."""
+    found = stale(generate(target, output, width=width))
+    if as_json:
+        put(to_json([{"path": str(file.path), "reason": file.reason, "diff": file.diff} for file in found]))
+    elif not found:
+        put(f"{_shown(output)} is up to date")
+    else:
+        for file in found:
+            put(f"{_shown(file.path)}: {file.reason}", *file.diff.rstrip().splitlines())
+        say(f"to fix it: {found[0].command}")
+    if found:
+        raise SystemExit(Exit.DIFFERS)
+
+
+def print_schema(target: str) -> None:
+    """Print the schemas of a target. `rpcfw check` accepts them in place of the code."""
+    put_text(to_json(document_of(schemas_of(target)), indent=2))
+
+
+def check_versions(old: str, new: str, *, as_json: bool) -> None:
+    """Print the changes between two versions. Exits with `Exit.DIFFERS` if one of them breaks compatibility."""
+    report = check(old, new)
+    if as_json:
+        put(to_json(report.document()))
+    else:
+        put(*report.lines())
+    if report.breaking:
+        raise SystemExit(Exit.DIFFERS)
+
+
+def output_folder(output: Path | None) -> Path:
+    """Return the output folder. Raises CommandError if none was given."""
+    if output is None:
+        raise CommandError(
+            "-o DIR is missing: say where the files are to go, or print the schema with --schema", Exit.USAGE
+        )
+    return output
+
+
+def _shown(path: Path) -> str:
+    relative = os.path.relpath(path)
+    return str(path) if relative.startswith("..") else relative

@@ -1,0 +1,180 @@
+"""Help pages and usage errors that fit terminals of any width. Option names and example lines are never cut.
+
+Typer's own layout is a table that truncates what does not fit. Here the description of an option moves below its name
+if the terminal is narrow.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from rpcfw._cli.output import Exit, reporting, say, to_json
+
+_MAX_WIDTH = 100
+_MIN_WORDS = 36
+"""The narrowest column for descriptions. With less room, they go below the option names."""
+_USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
+"""The base class of all usage errors, which Typer does not export."""
+
+
+class Command(TyperCommand):
+    """A command with this kind of help page."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Write the page."""
+        formatter.write("\n".join(_page(self, ctx)))
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """The options and arguments for the usage line."""
+        return ["[OPTIONS]", *(_as_typed(one) for one in self.get_params(ctx) if _is_argument(one))]
+
+
+class Group(TyperGroup):
+    """A command with subcommands.
+
+    For a value that cannot be read it also reports the value, which Typer does not always do.
+    """
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Write the page."""
+        formatter.write("\n".join(_page(self, ctx)))
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the chosen subcommand."""
+        try:
+            return super().invoke(ctx)
+        except typer.BadParameter as error:
+            told: Any = getattr(error.__cause__, "errors", None)  # the details of a pydantic error
+            value = told()[0].get("input") if told is not None else None
+            if isinstance(value, str) and repr(value) not in error.message:
+                error.message = f"{value!r}: {error.message[:1].lower()}{error.message[1:]}"
+            raise
+
+    def main(  # the signature is Typer's
+        self,
+        args: Any = None,
+        prog_name: str | None = None,
+        complete_var: str | None = None,
+        standalone_mode: bool = True,
+        windows_expand_args: bool = True,
+        **extra: Any,
+    ) -> Any:
+        """Run the command line and end the process. Usage errors are reported like all other errors."""
+        try:
+            code = super().main(args, prog_name, complete_var, False, windows_expand_args, **extra)
+        except typer.Abort:
+            if not standalone_mode:
+                raise
+            sys.exit(Exit.FAILED)
+        except _USAGE_ERROR as error:
+            if not standalone_mode:
+                raise
+            _tell(error, as_json="--json" in (sys.argv[1:] if args is None else args))
+        if not standalone_mode:
+            return code
+        sys.exit(code if isinstance(code, int) else 0)
+
+
+def _tell(error: Any, *, as_json: bool) -> NoReturn:
+    """Report a usage error and end the process."""
+    if type(error).__name__ == "NoArgsIsHelpError":
+        with reporting():  # ignores a closed pipe
+            typer.echo(error.format_message())
+        raise SystemExit(Exit.USAGE)
+    message = error.format_message().removesuffix(".")
+    message = f"{message[:1].lower()}{message[1:]}"
+    if as_json:
+        say(to_json({"error": "UsageError", "message": message}))
+    else:
+        say(f"error: {message}")
+        if error.ctx is not None:
+            say(error.ctx.get_usage(), f"{error.ctx.command_path} --help says more")
+    raise SystemExit(Exit.USAGE)
+
+
+def _page(command: Any, ctx: Any) -> Iterator[str]:
+    width = min(shutil.get_terminal_size().columns, _MAX_WIDTH)
+    yield f"{_strong('Usage:')} {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
+    yield from _paragraphs(command.help or "", width)
+    sections: dict[str, list[tuple[str, str]]] = {}
+    for parameter in command.get_params(ctx):
+        if not parameter.hidden:
+            title = parameter.rich_help_panel or ("Arguments" if _is_argument(parameter) else "Options")
+            sections.setdefault(title, []).append((_name(parameter, ctx), _words(parameter)))
+    for name in command.list_commands(ctx) if isinstance(command, TyperGroup) else ():
+        inner = command.get_command(ctx, name)
+        first = (inner.help or "").strip().partition("\n")[0] if inner is not None else ""
+        sections.setdefault("Commands", []).append((name, first))
+    room = max(len(name) for rows in sections.values() for name, _ in rows) + 4
+    for title, rows in sections.items():
+        yield ""
+        yield _strong(f"{title}:")
+        for name, words in rows:
+            yield from _row(name, words, width, room)
+    yield from _paragraphs(command.epilog or "", width)
+
+
+def _paragraphs(text: str, width: int) -> Iterator[str]:
+    """Wrap paragraphs. Indented lines, such as examples, stay as they are, so that they can be copied."""
+    for paragraph in textwrap.dedent(text).strip().split("\n\n") if text else ():
+        yield ""
+        flowing: list[str] = []
+        for line in paragraph.splitlines():
+            if line.startswith(" "):
+                yield from textwrap.wrap(" ".join(flowing), width)
+                flowing.clear()
+                yield line
+            else:
+                flowing.append(line)
+        yield from textwrap.wrap(" ".join(flowing), width)
+
+
+def _row(name: str, words: str, width: int, room: int) -> Iterator[str]:
+    if width - room < _MIN_WORDS:
+        yield f"  {_strong(name.strip())}"
+        yield from (f"      {line}" for line in textwrap.wrap(words, max(width - 6, 20)))
+        return
+    first, *more = textwrap.wrap(words, width - room) or [""]
+    yield f"  {_strong(name)}{' ' * (room - 2 - len(name))}{first}"
+    yield from (f"{' ' * room}{line}" for line in more)
+
+
+def _is_argument(parameter: Any) -> bool:
+    return bool(parameter.param_type_name == "argument")
+
+
+def _as_typed(argument: Any) -> str:
+    """An argument as the usage line shows it. Brackets are part of its metavar."""
+    return str(argument.metavar or argument.name.upper())
+
+
+def _name(parameter: Any, ctx: Any) -> str:
+    if _is_argument(parameter):
+        return _as_typed(parameter)
+    names = sorted(parameter.opts, key=lambda name: (name.startswith("--"), name))
+    if parameter.secondary_opts:
+        names = [f"{names[-1]} / {parameter.secondary_opts[0]}"]
+    indent = "" if len(names) > 1 else "    "
+    value = "" if parameter.is_flag else f" {parameter.metavar or parameter.make_metavar(ctx=ctx)}"
+    return f"{indent}{', '.join(names)}{value}"
+
+
+def _words(parameter: Any) -> str:
+    words, default = parameter.help or "", parameter.default
+    if parameter.show_default and isinstance(default, int | float | str) and not isinstance(default, bool):
+        shown = f"{default:g}" if isinstance(default, float) else str(default)
+        return f"{words} Default: {shown}" if shown else words
+    return words
+
+
+def _strong(text: str) -> str:
+    """Bold text. The style is removed again where the output is no terminal."""
+    return text if "NO_COLOR" in os.environ else typer.style(text, bold=True)

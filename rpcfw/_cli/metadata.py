@@ -1,0 +1,105 @@
+"""The metadata that a command sends with its calls: ``name=value``, ``name=@FILE``, and a bearer token.
+
+Other users of the host can read command lines, so a token may come from a file or the environment instead. Values are
+never printed, neither in errors nor in suggested command lines.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._core.text.text_input import TextError, text_of
+
+AUTHORIZATION = "authorization"
+"""The metadata name for credentials, as in HTTP and gRPC."""
+TOKEN_VARIABLE = "RPCFW_TOKEN"  # the name of a variable, not a secret
+_BEARER = "Bearer "
+_SHOWN = 8
+"""Number of characters that an error shows of a value that may be secret."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TypedMetadata:
+    """Metadata, and the options that produce it.
+
+    Attributes:
+        values: by lower-case name.
+        options: for a command line that the user can copy. Each value that was typed is replaced by ``...``.
+    """
+
+    values: Mapping[str, str] = dataclasses.field(repr=False)
+    options: Sequence[str] = ()
+
+
+def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> TypedMetadata:
+    """Read ``--metadata`` and ``--token-file``. Without the latter, the token comes from the environment.
+
+    Args:
+        pairs: ``name=value`` or ``name=@FILE`` each. The last one of a name counts.
+        token_file: a file with a bearer token; None for the token in the environment, if there is one.
+
+    Raises:
+        CommandError: one of them cannot be read. The message does not show its value.
+    """
+    values, options = _token(token_file)
+    for pair in pairs:
+        name, equals, text = pair.partition("=")
+        name = name.strip().lower()
+        if not equals or not name:
+            shown = pair if len(pair) <= _SHOWN else f"{pair[:_SHOWN]}..."
+            raise CommandError(f"--metadata {shown!r} is not key=value, such as trace=7", Exit.USAGE)
+        try:
+            pair.encode()
+        except UnicodeEncodeError:  # it has surrogates, Python's form of bytes that are not UTF-8
+            message = f"--metadata {name}=... is not UTF-8; set terminal and locale to UTF-8"
+            raise CommandError(message, Exit.USAGE) from None
+        content = _content(name, text)
+        values[name] = text if content is None else content
+        options += ["-m", f"{name}=..." if content is None else shlex.quote(f"{name}={text}")]
+    return TypedMetadata(values, options)
+
+
+def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
+    """The bearer token from a file or the environment, as metadata and as options."""
+    if file is None:
+        token, where, options = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE, list[str]()
+        if not token.strip():
+            return {}, options
+    else:
+        token, where = _read(file, f"--token-file {file}"), f"--token-file {file}"
+        options = ["--token-file", shlex.quote(str(file))]
+    token = token.strip().removeprefix(_BEARER).strip()
+    if not token or len(token.split()) > 1:
+        what = "has several words" if token else "is empty"
+        raise CommandError(f"{where} {what}; it should hold a token and nothing else", Exit.USAGE)
+    return {AUTHORIZATION: f"{_BEARER}{token}"}, options
+
+
+def _content(name: str, text: str) -> str | None:
+    """The content of the file that ``@FILE`` names, without its last line break; None if the text is the value
+    itself.
+    """
+    if not text.startswith("@"):
+        return None
+    file = Path(text[1:]).expanduser()
+    if file.exists():
+        return _read(file, f"--metadata {name}={text}").removesuffix("\n")
+    if name == AUTHORIZATION:
+        message = f"--metadata {name}={text}: there is no such file; name that of the token after the @"
+        raise CommandError(message, Exit.USAGE)
+    say(f"--metadata {name}={text}: there is no such file, so the text {text!r} is sent")
+    return None
+
+
+def _read(file: Path, where: str) -> str:
+    try:
+        return text_of(file.read_bytes())
+    except OSError as error:
+        raise CommandError(f"{where}: {(error.strerror or str(error)).lower()}", Exit.USAGE) from None
+    except TextError:
+        raise CommandError(f"{where} is not UTF-8; save the file as UTF-8", Exit.USAGE) from None

@@ -1,0 +1,46 @@
+"""Options that several commands share."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from rpcfw._cli.access import split_url
+from rpcfw._cli.output import CommandError, Exit
+
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON, errors included (on stderr).")]
+DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
+MethodArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="[URL] SERVICE.METHOD",
+        help="Greeter.hello, shop.Orders.get, shop.Orders/get; a URL before it names the server.",
+    ),
+]
+ValuesArgument = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[KEY=VALUE...]",
+        help="Arguments by name, or one JSON list or object of them.",
+        show_default=False,
+    ),
+]
+ArgsOption = Annotated[
+    str | None, typer.Option("--args", metavar="JSON", help="Arguments as a JSON object, or @FILE.")
+]
+TimeoutOption = Annotated[
+    float, typer.Option("--timeout", min=0.001, max=40_000, metavar="SECONDS", help="Time limit.")
+]
+WidthOption = Annotated[
+    int, typer.Option("--width", min=60, metavar="COLUMNS", help="Longest generated line.")
+]
+
+
+def method_at(*words: str | None) -> tuple[str, list[str]]:
+    """Separate the optional URL from the method and its arguments. Raises CommandError if no method is named."""
+    place, rest = split_url(words)
+    if not rest:
+        where = f"{place} is a server; name a method after it" if place else "no method is named; write one"
+        raise CommandError(f"{where}: {f'{place} ' if place else ''}SERVICE.METHOD", Exit.USAGE)
+    return place, rest

@@ -1,0 +1,234 @@
+"""Printing for all commands: exit codes, errors, tables and JSON.
+
+Results go to stdout, everything else to stderr. The exit codes are part of the interface, as scripts test them. Text
+from other programs is made safe for a terminal here; JSON keeps its values exactly.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import json
+import os
+import signal
+import sys
+import textwrap
+import traceback
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from rpcfw._cli.values import jsonable
+from rpcfw._core.text.printable import as_json, as_line, as_text
+from rpcfw.errors import Code, InterfaceError, RpcError, ServiceError
+from rpcfw.generic import GenericError
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+
+class Exit(enum.IntEnum):
+    """The exit codes. `EXIT_CODES` describes them to users."""
+
+    OK = 0
+    FAILED = 1
+    USAGE = 2
+    UNREACHABLE = 3
+    REFUSED = 4
+    DIFFERS = 5
+
+
+EXIT_CODES = """\
+Exit codes:
+  0  done
+  1  the call or the command failed: a declared error, or any other
+  2  wrong usage: options, arguments, values that cannot be read
+  3  no server there, or no reply before the deadline
+  4  the server refused the call: unknown service or method, invalid argument,
+     not allowed, over a limit
+  5  breaking changes found (check), generated files are stale (gen --check)
+  128 + n  ended by signal n: 130 after Ctrl-C, 143 after SIGTERM"""
+EXIT_CODES_SHORT = (
+    "Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no server or no reply in time, 4 refused by the server, "
+    "5 breaking changes or stale files. rpcfw --help says more."
+)
+
+_UNREACHABLE = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
+_REFUSED = (
+    Code.INVALID_ARGUMENT,
+    Code.PERMISSION_DENIED,
+    Code.RESOURCE_EXHAUSTED,
+    Code.UNAUTHENTICATED,
+    Code.UNIMPLEMENTED,
+)
+
+
+_NULL_BYTES = "source code string cannot contain null bytes"
+"""Python's message for a module that is saved as UTF-16."""
+
+
+class CommandError(Exception):
+    """A command cannot do what it was asked. The message says why, and how to fix it."""
+
+    def __init__(self, message: str, code: Exit = Exit.FAILED) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+@contextlib.contextmanager
+def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
+    """Run a command. Its errors are printed on stderr, as JSON if asked for, and become exit codes."""
+    try:
+        yield
+        sys.stdout.flush()  # raises here if the pipe is closed
+    except KeyboardInterrupt:
+        raise SystemExit(128 + signal.SIGINT) from None
+    except BrokenPipeError:
+        # The reader has closed the pipe, as `head` does. At exit, Python would try to flush once more.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        raise SystemExit(128 + signal.SIGPIPE) from None
+    except Exception as error:
+        if debug:
+            say_text(textwrap.indent("".join(traceback.format_exception(error)).rstrip(), "  "))
+        code, told = _told(error)
+        if as_json:
+            say(to_json(told))
+        else:
+            # the output of the user's modules, which a CodegenError may hold, has several lines
+            (say_text if _is_of_generator(error) else say)(f"error: {_in_words(error, told)}")
+            if told.get("remote_traceback"):
+                say_text(f"\nremote traceback:\n{textwrap.indent(told['remote_traceback'].rstrip(), '  ')}")
+        raise SystemExit(code) from None
+
+
+def suggestion(name: str, known: Iterable[str]) -> str:
+    """Suggest a known name that is similar: ``; did you mean shop.Users?``. Empty if there is none."""
+    import difflib
+
+    names = [*known]
+    near = [one for one in names if one.lower().endswith(f".{name.lower()}") or one.lower() == name.lower()]
+    near = near or difflib.get_close_matches(name, names, n=3, cutoff=0.7)
+    return f"; did you mean {' or '.join(near[:3])}?" if near else ""
+
+
+def say(*lines: str) -> None:
+    """Print lines on stderr. Control characters, line breaks included, are shown instead of sent to the terminal."""
+    say_text("\n".join(map(as_line, lines)))
+
+
+def say_text(text: str) -> None:
+    """Print text on stderr that may have several lines. Does nothing if stderr is closed."""
+    with contextlib.suppress(OSError):
+        print(as_text(text), file=sys.stderr, flush=True)
+
+
+def put(*lines: str) -> None:
+    """Print lines of the result on stdout.
+
+    Control characters, line breaks included, are shown instead of sent to the terminal.
+    """
+    put_text("\n".join(map(as_line, lines)))
+
+
+def put_text(text: str) -> None:
+    """Print text on stdout that may have several lines."""
+    _write(as_text(text))
+
+
+def put_content(text: str) -> None:
+    """Print text that is the result itself: unchanged to a file or pipe, made safe for a terminal."""
+    _write(as_text(text) if sys.stdout.isatty() else text)
+
+
+def put_rendered(text: str) -> None:
+    """Print what `table_lines` returned, or other lines that are safe already. The colours of a table are kept."""
+    _write(text)
+
+
+def _write(text: str) -> None:
+    sys.stdout.write(f"{text}\n")  # in one write, so that lines of several processes do not mix
+    sys.stdout.flush()
+
+
+def to_json(value: Any, *, indent: int | None = None) -> str:
+    """Encode a value as JSON. Types that JSON lacks are written in the way that `rpcfw._cli.values` reads them."""
+    in_ascii = not (sys.stdout.encoding or "").lower().startswith("utf")
+    return as_json(json.dumps(jsonable(value), ensure_ascii=in_ascii, indent=indent))
+
+
+def put_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print rows in aligned columns. In a narrow terminal, the last column wraps."""
+    put_rendered(table_lines(headers, rows))
+
+
+def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format rows as `put_table` prints them."""
+    from rich.console import Console
+
+    console = Console(width=None if sys.stdout.isatty() else 1_000, highlight=False)
+    with console.capture() as captured:
+        console.print(table_of(headers, rows))
+    return "\n".join(line.rstrip() for line in captured.get().splitlines())
+
+
+def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
+    """Build the table that `put_table` prints, for other ways to show it."""
+    from rich import box
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, header_style="bold")
+    for header in headers[:-1]:
+        table.add_column(header, no_wrap=True)
+    table.add_column(headers[-1], overflow="fold")
+    for row in rows:
+        table.add_row(*(Text(as_line(cell)) for cell in row))
+    return table
+
+
+def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
+    """The exit code for an error, and the error as plain data."""
+    if isinstance(error, RpcError):
+        told: dict[str, Any] = {
+            "error": error.code.name,
+            "message": error.message,
+            "origin": error.origin.value,
+        }
+        told |= {"details": error.details} if error.details else {}
+        told |= {"remote_traceback": error.remote_traceback} if error.remote_traceback else {}
+        if error.code in _UNREACHABLE:
+            return Exit.UNREACHABLE, told
+        return Exit.REFUSED if error.code in _REFUSED else Exit.FAILED, told
+    if isinstance(error, GenericError | ServiceError):
+        return Exit.FAILED, {"error": type(error).__name__, **_fields(error)}
+    code = error.code if isinstance(error, CommandError) else Exit.FAILED
+    message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    message = message.replace(_NULL_BYTES, f"{_NULL_BYTES}; save the file as UTF-8, it is UTF-16")
+    return code, {"error": type(error).__name__, "message": message}
+
+
+def _is_of_generator(error: Exception) -> bool:
+    """Whether it is a CodegenError. That class is not imported here, as only some commands run the generator."""
+    return isinstance(error, getattr(sys.modules.get("rpcfw_codegen.errors"), "CodegenError", ()))
+
+
+def _fields(error: Exception) -> Mapping[str, Any]:
+    if dataclasses.is_dataclass(error):
+        return {"fields": {field.name: getattr(error, field.name) for field in dataclasses.fields(error)}}
+    return {"arguments": list(error.args)}
+
+
+def _in_words(error: Exception, told: Mapping[str, Any]) -> str:
+    if isinstance(error, RpcError):
+        return f"{error.code.name}: {error.message}"
+    if "fields" in told:
+        fields = [f"{name}={to_json(value)}" for name, value in told["fields"].items()]
+        return f"{told['error']}: {', '.join(fields)}" if fields else told["error"]
+    if "arguments" in told:
+        return ": ".join([told["error"], *map(str, told["arguments"])])
+    if isinstance(error, CommandError | InterfaceError) or _is_of_generator(error):
+        return told["message"]  # type: ignore[no-any-return]  # a str, as _told has it
+    if isinstance(error, OSError):
+        name = f": {error.filename}" if error.filename else ""
+        return f"{told['message']}{name}"
+    return f"{type(error).__name__}: {error} (--debug shows where)"

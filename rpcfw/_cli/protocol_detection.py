@@ -1,0 +1,136 @@
+"""Recognising the protocol of a server that is not rpcfw, so that a wrong port is reported at once and by name.
+
+Each protocol is tried on a connection of its own, and recognised by the first bytes of the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+from typing import Any
+
+from rpcfw._core.endpoint import Endpoint
+
+PATIENCE_S = 0.3
+"""How long to wait for an answer. Servers of other protocols answer at once."""
+_MAX_BYTES = 2048
+_HTTP = b"GET / HTTP/1.0\r\n\r\n"  # no Host header: Redis takes one for an attack
+_POSTGRES = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"
+"""SSLRequest. Every version of PostgreSQL answers it with one letter ("Message Formats" in its manual)."""
+_RPCFW = b"does not speak rpcfw"
+"""Part of what an rpcfw server answers to HTTP."""
+_TLS_ALERT = b"\x15\x03"
+_BEGINNINGS = (
+    (b"SSH-", "SSH"),
+    (b"-ERR ", "Redis"),
+    (b"-NOAUTH ", "Redis"),
+    (b"-DENIED ", "Redis"),
+    (b"AMQP", "AMQP, as RabbitMQ does"),
+    (b"INFO {", "NATS"),
+    (b"ERROR\r\n", "memcached's protocol"),
+    (b"220", "SMTP or FTP"),
+    (b"* OK", "IMAP"),
+)
+_KNOWN = {"MySQL's protocol", "HTTP/2, as gRPC does", *(name for _, name in _BEGINNINGS)}
+_MYSQL = re.compile(rb"...\x00(\x0a[0-9]|\xff)", re.DOTALL)
+_HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
+"""The first frame of HTTP/2, SETTINGS (RFC 9113, section 3.4)."""
+
+
+async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
+    """`detect_protocol` beside an attempt to connect. Empty as soon as that succeeds: the server was only slow."""
+    detecting = asyncio.ensure_future(detect_protocol(endpoint))
+    try:
+        await asyncio.wait([connecting, detecting], return_when=asyncio.FIRST_COMPLETED)
+        return "" if connecting.done() and connecting.exception() is None else await detecting
+    finally:
+        detecting.cancel()
+        await asyncio.wait([detecting])
+
+
+async def detect_protocol(endpoint: Endpoint) -> str:
+    """Say which protocol the server at this address speaks, and how to fix the address. Empty if that is unknown."""
+    if endpoint.scheme not in ("tcp", "tls", "unix"):
+        return ""
+    asking = [
+        asyncio.ensure_future(_answer(endpoint, words, tls=tls))
+        for words, tls in ((_HTTP, False), (_HTTP, True), (_POSTGRES, False))
+    ]
+    try:
+        plainly = await asking[0]
+        has_tls = endpoint.scheme == "tls"
+        if plainly is not None and _RPCFW in plainly:
+            return f"it is an rpcfw server without TLS: write tcp{endpoint.address[3:]}" if has_tls else ""
+        if plainly and not plainly.startswith(b"HTTP/") and _protocol(plainly) in _KNOWN:
+            return _told(_protocol(plainly))
+        # a server of HTTPS may answer plain HTTP as well
+        secretly, postgres = await asyncio.gather(*asking[1:])
+        if secretly is not None and _RPCFW in secretly:
+            return "" if has_tls else f"it is an rpcfw server with TLS: write tls{endpoint.address[3:]}"
+        if postgres in (b"S", b"N"):
+            return _told("PostgreSQL")
+        if secretly:
+            return _told(f"{_protocol(secretly)} over TLS")
+        if secretly is not None or (plainly or b"").startswith(_TLS_ALERT):
+            # TLS and nothing inside: an rpcfw server is like that if it is slow, or asks for a certificate.
+            if endpoint.scheme == "tcp":
+                return f"it speaks TLS: if it is an rpcfw server, write tls{endpoint.address[3:]}"
+            return "" if has_tls else _told("TLS")
+        return _told(_protocol(plainly)) if plainly else ""
+    finally:
+        for one in asking:
+            one.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
+
+
+def _told(protocol: str) -> str:
+    return f"it speaks {protocol}, not rpcfw; give the address that `rpcfw run` printed"
+
+
+def _protocol(said: bytes) -> str:
+    """The protocol of a server whose answer begins like this; empty if it sent nothing."""
+    if not said:
+        return ""
+    if said.startswith(b"HTTP/"):
+        if b"MongoDB" in said:
+            return "MongoDB's protocol"
+        server = re.search(rb"^server: *([ -~]{1,40})", said, re.IGNORECASE | re.MULTILINE)
+        return f"HTTP ({server[1].decode().strip()})" if server else "HTTP"
+    if _HTTP2.match(said):
+        return "HTTP/2, as gRPC does"
+    if _MYSQL.match(said):
+        return "MySQL's protocol"
+    known = next((name for begin, name in _BEGINNINGS if said.startswith(begin)), "")
+    return known or f"something else, beginning with {said[:16]!r}"
+
+
+async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> bytes | None:
+    """The first bytes that a server sends back; None if it does not accept this kind of connection."""
+    # the certificate does not matter: nothing but the protocol is of interest
+    context = ssl._create_unverified_context() if tls else None
+    host = endpoint.host if tls else None
+    connected = False
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            if endpoint.scheme == "unix":
+                opening = asyncio.open_unix_connection(endpoint.path, ssl=context, server_hostname=host)
+            else:
+                opening = asyncio.open_connection(
+                    endpoint.host, endpoint.port, ssl=context, server_hostname=host
+                )
+            reader, writer = await opening
+            connected = True
+            try:
+                writer.write(words)
+                return await reader.read(_MAX_BYTES)
+            finally:
+                # An orderly end of TLS may read an alert, which OpenSSL then reports for the next connection it serves.
+                writer.transport.abort()
+    except ssl.SSLError as error:
+        # An alert comes from TLS too: the server wants a certificate, or another version of TLS.
+        return (
+            b"" if "ALERT" in (error.reason or "") and "WRONG_VERSION" not in (error.reason or "") else None
+        )
+    except (OSError, TimeoutError):
+        return b"" if connected else None

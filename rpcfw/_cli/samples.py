@@ -1,0 +1,104 @@
+"""Example arguments for a method: values that fit the declared types, written for a shell."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+from collections.abc import Mapping
+from typing import Any
+
+from rpcfw._core.interface import CallKind, Schema
+
+_SAMPLES: Mapping[str, Any] = {
+    "bool": True,
+    "bytes": "text",
+    "any": 1,
+    "null": None,
+    "datetime": "2026-01-31T12:00:00Z",
+    "date": "2026-01-31",
+    "time": "12:00:00",
+    "timedelta": 1.5,
+    "decimal": "1.5",
+    "uuid": "00000000-0000-4000-8000-000000000000",
+}
+_MAX_DEPTH = 8
+_MAX_PARTS = 100
+_MAX_CHARS = 100
+"""Longest text to make up. A server's schema may demand any length."""
+
+
+def sample_arguments(method: Schema, definitions: Mapping[str, Schema]) -> list[str]:
+    """Write ``key=value`` for each required argument. ``...`` stands where no value can be made up."""
+    needed = [p for p in method["parameters"] if p["required"] and not p.get("stream")]
+    return [f"{shlex.quote(p['name'])}={_typed(_Sampler(definitions).of(p['type']))}" for p in needed]
+
+
+def simplest_method(schema: Schema) -> Schema:
+    """Choose the method that is easiest to call: without a stream, with few arguments and short values."""
+
+    def effort(method: Schema) -> tuple[bool, int, int]:
+        needed = [p for p in method["parameters"] if p["required"]]
+        sizes = [len(_typed(_Sampler(schema["definitions"]).of(p["type"]))) for p in needed]
+        return CallKind(method["kind"]).streams_in, len(needed), sum(sizes) // 20
+
+    found: Schema = min(schema["methods"].values(), key=effort)
+    return found
+
+
+def _typed(value: Any) -> str:
+    """Write a value as it follows ``key=`` on a command line."""
+    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    return text if text == "..." else shlex.quote(text)
+
+
+class _Sampler:
+    """Makes up one value. The size is limited, as the schema comes from a server and may be nested without end."""
+
+    def __init__(self, definitions: Mapping[str, Schema]) -> None:
+        self._definitions = definitions
+        self._left = _MAX_PARTS
+
+    def of(self, schema: Schema, depth: int = 0) -> Any:
+        """Make up a value of a type; ``...`` if that is not possible."""
+        self._left -= 1
+        kind, rules = schema["kind"], schema.get("constraints", {})
+        if depth > _MAX_DEPTH or self._left < 0 or "pattern" in rules:
+            return "..."
+        if kind == "int":
+            return math.ceil(_within(1, rules, step=1))
+        if kind == "float":
+            return _within(1.5, rules, step=0.5)
+        if kind == "str":
+            return "text".ljust(min(rules.get("min_length", 0), _MAX_CHARS), "t")[: rules.get("max_length")]
+        if kind == "enum":
+            return schema["values"][0]
+        if kind == "union":
+            members = [member for member in schema["members"] if member["kind"] != "null"]
+            return self.of(members[0], depth + 1)
+        if kind in ("array", "set"):
+            return [self.of(schema["items"], depth + 1)]
+        if kind == "tuple":
+            return [self.of(item, depth + 1) for item in schema["items"]]
+        if kind == "map":
+            key = self.of(schema["keys"], depth + 1)
+            text = key if isinstance(key, str) else json.dumps(key)
+            return {text: self.of(schema["values"], depth + 1)}
+        if kind == "ref":
+            return self._object(self._definitions[schema["name"]], depth)
+        return _SAMPLES.get(kind, "...")
+
+    def _object(self, definition: Schema, depth: int) -> dict[str, Any]:
+        tag = definition.get("tag")
+        needed = {field["name"]: field["type"] for field in definition["fields"] if field["required"]}
+        return {
+            **({tag["field"]: tag["value"]} if tag else {}),
+            **{name: self.of(part, depth + 1) for name, part in needed.items()},
+        }
+
+
+def _within(value: float, rules: Mapping[str, Any], step: float) -> float:
+    """The value, or the nearest one that the constraints allow."""
+    least = max(rules.get("ge", -math.inf), rules.get("gt", -math.inf) + step)
+    most = min(rules.get("le", math.inf), rules.get("lt", math.inf) - step)
+    return float(min(max(value, least), most))

@@ -1,0 +1,1 @@
+"""The commands that run servers: `rpcfw run` and `rpcfw registry`."""

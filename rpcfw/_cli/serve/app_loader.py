@@ -1,0 +1,295 @@
+"""Loading what `rpcfw run TARGET` names: ``app.py``, ``shop.server:Shop`` or ``shop.server:create``.
+
+A target ends up as a server, or as a list of objects to serve. Finding the server that a module defines is in
+`rpcfw._cli.serve.module_server`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import inspect
+import sysconfig
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple
+
+from rpcfw._cli.notation import DEFAULT_ENDPOINT
+from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.serve.module_server import dropped_settings, server_of
+from rpcfw._core.interface import spec_of
+from rpcfw._core.text.module_files import is_path, make_importable
+from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
+from rpcfw._server.server import Server
+from rpcfw.errors import InterfaceError
+
+_ANY_PORT = "tcp://127.0.0.1:0"
+"""The endpoint of a server whose code names none."""
+RPCFW = Path(__file__).resolve().parents[2]
+_MACHINERY = ("importlib", "/asyncio/", "uvloop/")
+"""Frames of these files are not part of the user's code."""
+LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+
+
+class Opened(NamedTuple):
+    """What a target turned out to be.
+
+    Attributes:
+        served: a server, or objects to make one of.
+        has_lifespan: whether something has to be closed after the server has ended.
+    """
+
+    served: Server | list[Any]
+    has_lifespan: bool
+
+
+def load(target: str) -> Any:
+    """Import the module that a target names and find the object in it.
+
+    Without ``:name`` the result is the module's server, or a list of its services if it has no server. The current
+    folder stays on `sys.path`. Nothing is called or instantiated yet; `opened` does that.
+
+    Raises:
+        CommandError: there is no such module or object, or the module cannot be imported.
+    """
+    return _thing_in(_import(target), target)
+
+
+def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsyncContextManager[Opened]:
+    """Import a target as `load` does, and return the context manager that `opened` makes of it.
+
+    Warns if the module defines middleware that the served object does not use.
+    """
+    module = _import(target)
+    thing = _thing_in(module, target)
+
+    @contextlib.asynccontextmanager
+    async def open_it() -> AsyncIterator[Opened]:
+        async with opened(thing, patience_s) as found:
+            where, _, named = target.partition(":")
+            server = found.served
+            if isinstance(server, Server):
+                # a server that was named explicitly keeps its free port, as it would in code
+                if not named and [str(endpoint) for endpoint in server.listen] == [_ANY_PORT]:
+                    server.reconfigure(listen=[DEFAULT_ENDPOINT])
+            elif lost := dropped_settings(module, ["middleware"]):
+                say(f"warning: {target} is served without the {lost} of {where}")
+            yield found
+
+    return open_it()
+
+
+def _thing_in(module: ModuleType, target: str) -> Any:
+    where, _, thing = target.partition(":")
+    if not thing:
+        return _served_by(module, where)
+    found: Any = module
+    for part in thing.split("."):
+        if not hasattr(found, part):
+            known = ", ".join(
+                name for name, value in vars(module).items() if _is_service_class(value, module)
+            )
+            hint = f"; its services are {known}" if known else ""
+            raise CommandError(f"{where} has no {thing!r}{hint}", Exit.USAGE)
+        found = getattr(found, part)
+    return found
+
+
+@contextlib.asynccontextmanager
+async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_S) -> AsyncIterator[Opened]:
+    """Turn the object that a target names into something to serve, and open the resources that it needs.
+
+    Args:
+        thing: a decorated class, an instance, a list of these, a `Server`, or a function without parameters that
+            returns one of them. The function may be async, or an async context manager.
+        patience_s: how many seconds closing those resources may take.
+
+    An implementation that is an async context manager is entered here, unless the user's code may have done so already:
+    when an async function returned it, or when its server has a lifespan.
+
+    Raises:
+        CommandError: the object is none of these, or a class cannot be instantiated without arguments.
+    """
+    async with contextlib.AsyncExitStack() as stack:
+        is_new, is_around = True, False
+        if callable(thing) and not isinstance(thing, type) and not _is_service(thing):
+            thing, is_new = await _made(thing)
+            if is_manager(thing) and not isinstance(thing, Server) and not _is_service(thing):
+                thing = await stack.enter_async_context(entered(thing, patience_s))
+                is_new, is_around = False, True
+        found = _served(thing)
+        if isinstance(found, Server):
+            implementations, has_lifespan = found.implementations, found.has_lifespan
+        else:
+            implementations, has_lifespan = tuple(found), False
+        to_enter = {
+            id(one): one for one in implementations if is_new and not has_lifespan and is_manager(one)
+        }
+        for one in to_enter.values():
+            await stack.enter_async_context(entered(one, patience_s))
+        yield Opened(found, has_lifespan=has_lifespan or is_around or bool(to_enter))
+
+
+def _served(thing: Any) -> Server | list[Any]:
+    if isinstance(thing, Server):
+        return thing
+    if isinstance(thing, Sequence) and not isinstance(thing, str) and not _is_service(thing):
+        return [_instance(part) for part in thing]
+    return [_instance(thing)]
+
+
+def _import(target: str) -> ModuleType:
+    where = target.partition(":")[0]
+    here = str(Path.cwd())
+    if not is_path(where) and not all(part.isidentifier() for part in where.split(".")):
+        raise CommandError(
+            f"{target!r} names no module; write app.py, app.py:Shop, shop.server or shop.server:Shop",
+            Exit.USAGE,
+        )
+    try:
+        name = make_importable(where)
+    except FileNotFoundError:
+        raise CommandError(
+            f"no file {str(Path(where).resolve())!r}; {target!r} names a path, relative to the current folder",
+            Exit.USAGE,
+        ) from None
+    try:
+        module = importlib.import_module(name)
+    except InterfaceError:
+        raise
+    except ModuleNotFoundError as error:
+        if error.name and f"{name}.".startswith(f"{error.name}."):
+            message = (
+                f"no module named {error.name!r} in {here} nor installed; name a module or the path of a file"
+            )
+            raise CommandError(message, Exit.USAGE) from error
+        raise CommandError(f"{where} cannot be imported: {origin_of(error)}") from error
+    except Exception as error:
+        raise CommandError(f"{where} cannot be imported: {origin_of(error)}") from error
+    found = Path(module.__file__ or "").resolve()
+    if name != where and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
+        raise CommandError(f"{where} cannot be imported: {name} is the name of {found} too; rename the file")
+    return module
+
+
+def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
+    """The module's server. Without one, its services, if that loses none of the module's middleware."""
+    made = server_of(module)
+    if made is None:
+        found = _services_in(module)
+        if lost := dropped_settings(module):
+            raise CommandError(
+                f"{where} has {lost} that `rpcfw run {where}` would leave out: write "
+                "server = rpcfw.serve(...) with it at the top level of the module, or name a function that returns "
+                f"that server, as in {where}:create; {where}:{found[0].__name__} would be served without",
+                Exit.USAGE,
+            )
+        return found
+    name, server = made
+    names = {spec.name for spec in server.specs}
+    others = [
+        value.__name__
+        for value in vars(module).values()
+        if _is_service_class(value, module) and spec_of(value).name not in names
+    ]
+    if others:
+        say(f"not served: {', '.join(others)}; {where}:{name} is served, and does not include it")
+    return server
+
+
+def _services_in(module: ModuleType) -> list[Any]:
+    found: dict[str, Any] = {}
+    for value in list(vars(module).values()):
+        if not _is_service_class(value, module):
+            continue
+        name = spec_of(value).name
+        other = found.setdefault(name, value)
+        if other is not value:
+            raise CommandError(
+                f"{other.__name__} and {value.__name__} of {module.__name__} both serve {name!r}; "
+                f"name one of them: {module.__name__}:{value.__name__}",
+                Exit.USAGE,
+            )
+    if not found:
+        raise CommandError(
+            f"{module.__name__} defines no class to serve; decorate one with @rpcfw.service, derive one from a "
+            "generated skeleton or from the interface, or name what to serve after a colon",
+            Exit.USAGE,
+        )
+    return list(found.values())
+
+
+def _is_service_class(value: Any, module: ModuleType) -> bool:
+    """Whether a class is defined in this module and can be served: it is neither a Protocol nor abstract."""
+    if not isinstance(value, type) or value.__module__ != module.__name__ or not _is_service(value):
+        return False
+    return not inspect.isabstract(value) and not getattr(value, "_is_protocol", False)
+
+
+def _is_service(value: Any) -> bool:
+    try:
+        spec_of(value)
+    except InterfaceError:
+        return False
+    return True
+
+
+async def _made(factory: Any) -> tuple[Any, bool]:
+    """Call a factory. Returns the result, and whether it is certainly not entered yet, which holds if the factory is
+    not async.
+    """
+    try:
+        inspect.signature(factory).bind()
+    except TypeError as error:
+        message = f"{_name(factory)} cannot be called without arguments: {error}; name a factory that can"
+        raise CommandError(message, Exit.USAGE) from None
+    made = factory()
+    if inspect.isasyncgen(made):
+        message = f"{_name(factory)} lacks a decorator: put @contextlib.asynccontextmanager above it"
+        raise CommandError(message, Exit.USAGE)
+    if isinstance(made, AbstractContextManager) and not _is_service(made):
+        fix = "make it async def, under @contextlib.asynccontextmanager"
+        raise CommandError(f"{_name(factory)} is no async context manager: {fix}", Exit.USAGE)
+    return (await made, False) if isinstance(made, Awaitable) else (made, True)
+
+
+def _instance(thing: Any) -> Any:
+    if not _is_service(thing):
+        shown = _name(thing) if isinstance(thing, type) or callable(thing) else repr(thing)
+        raise CommandError(
+            f"{shown} cannot be served; name a class decorated with @rpcfw.service, an instance of one, "
+            "a list of these, a rpcfw.Server, or a function without parameters that returns one of them",
+            Exit.USAGE,
+        )
+    if not isinstance(thing, type):
+        return thing
+    if getattr(thing, "_is_protocol", False) or inspect.isabstract(thing):
+        raise CommandError(f"{_name(thing)} is an interface; name a class that implements it", Exit.USAGE)
+    try:
+        inspect.signature(thing).bind()
+    except TypeError as error:
+        message = f"{_name(thing)} cannot be made without arguments: {error}; name a function that makes one"
+        raise CommandError(message, Exit.USAGE) from None
+    return thing()
+
+
+def _name(thing: Any) -> str:
+    return f"{getattr(thing, '__module__', '')}:{getattr(thing, '__qualname__', thing)}".removeprefix(":")
+
+
+def origin_of(error: BaseException) -> str:
+    """Describe an error with the line of the user's code that raised it. Of a group, the first error counts."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    frames = [
+        frame
+        for frame in traceback.extract_tb(error.__traceback__)
+        if not any(part in frame.filename for part in _MACHINERY)
+        and not Path(frame.filename).is_relative_to(RPCFW)
+    ]
+    own = [frame for frame in frames if not frame.filename.startswith(LIBRARIES)] or frames
+    place = f"{own[-1].filename}:{own[-1].lineno}: " if own else ""
+    return f"{place}{type(error).__name__}: {error}"

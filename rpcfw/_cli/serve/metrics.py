@@ -1,0 +1,141 @@
+"""`rpcfw run --metrics`: the page for Prometheus, for one process or for all workers of a supervisor.
+
+Each worker sends its metrics to every connection on its Unix socket. When Prometheus reads the supervisor's page, the
+supervisor reads these sockets and labels each sample with the worker's number. So every counter belongs to one process,
+and starts again at zero with the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import tempfile
+from collections.abc import AsyncIterator, Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from rpcfw._cli.output import CommandError, Exit, say
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+
+    import rpcfw
+
+PATIENCE_S = 3.0
+"""Seconds that a worker has to answer. After that it is left out and reported as down."""
+
+
+@contextlib.asynccontextmanager
+async def page(listen: str, workers: Path | None = None) -> AsyncIterator[None]:
+    """Serve the metrics page while the context lasts. Without `listen`, do nothing.
+
+    Args:
+        listen: host and port.
+        workers: the folder with the sockets of workers; None to serve the metrics of this process.
+
+    Raises:
+        CommandError: the address cannot be used, or a library is missing.
+    """
+    if not listen:
+        yield
+        return
+    try:
+        from rpcfw.telemetry import MetricsPage
+
+        shown = (
+            MetricsPage(listen) if workers is None else MetricsPage(listen, lambda: collect_metrics(workers))
+        )
+    except ValueError as error:
+        raise CommandError(f"--metrics {error}", Exit.USAGE) from error
+    except ImportError as error:
+        raise CommandError(f"--metrics: {error}") from error
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(shown)
+        except OSError as error:
+            raise CommandError(f"--metrics {listen}: {error.strerror or error}") from error
+        say(f"metrics: http://{shown.address}/metrics")
+        yield
+
+
+def observe(server: rpcfw.Server) -> None:
+    """Record metrics of a server that has not started yet."""
+    try:
+        from rpcfw.telemetry import PrometheusMetrics
+    except ImportError as error:
+        raise CommandError(f"--metrics: {error}") from error
+    server.reconfigure(observers=[PrometheusMetrics()])
+
+
+@contextlib.contextmanager
+def sockets() -> Iterator[Path]:
+    """A temporary folder for the sockets of workers, which only this user can read."""
+    with tempfile.TemporaryDirectory(prefix="rpcfw-") as folder:
+        yield Path(folder)
+
+
+@contextlib.asynccontextmanager
+async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
+    """Send the metrics of this worker to each connection on a Unix socket. Without a path, do nothing."""
+    if not path:
+        yield
+        return
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)  # left by the previous worker of this number
+
+    async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from prometheus_client import REGISTRY
+
+        with contextlib.suppress(ConnectionError):
+            families = [_as_plain_data(metric) for metric in REGISTRY.collect()]
+            writer.write(await asyncio.to_thread(lambda: json.dumps(families).encode()))
+            await writer.drain()
+        writer.close()
+
+    server = await asyncio.start_unix_server(tell, path)
+    try:
+        yield
+    finally:
+        server.close()
+
+
+def _as_plain_data(metric: Metric) -> list[Any]:
+    samples = [[sample.name, sample.labels, sample.value] for sample in metric.samples]
+    return [metric.name, metric.documentation, metric.type, metric.unit, samples]
+
+
+async def collect_metrics(folder: Path) -> Iterable[Metric]:
+    """Collect the metrics of all workers. Each sample gets the label ``worker``."""
+    from prometheus_client.core import GaugeMetricFamily, Metric
+
+    paths = [folder / name for name in sorted(os.listdir(folder), key=int)]
+    answers = await asyncio.gather(*map(_read, paths))
+    up = GaugeMetricFamily(
+        "rpcfw_worker_up", "Whether a worker answered with its metrics.", labels=["worker"]
+    )
+    found: dict[str, Metric] = {up.name: up}
+    for path, families in zip(paths, answers, strict=True):
+        up.add_metric([path.name], families is not None)
+        for name, description, kind, unit, samples in families or ():
+            metric = found.get(name)
+            if metric is None:
+                metric = found[name] = Metric(name, description, kind, unit)
+            for sample, labels, value in samples:
+                metric.add_sample(sample, {**labels, "worker": path.name}, value)
+    return found.values()
+
+
+async def _read(path: Path) -> list[Any] | None:
+    """Read the metrics of one worker; None if it does not answer."""
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            reader, writer = await asyncio.open_unix_connection(path)
+            try:
+                told: list[Any] = json.loads(await reader.read())
+            finally:
+                writer.close()
+            return told
+    except (OSError, ValueError):  # TimeoutError is an OSError
+        return None

@@ -1,0 +1,116 @@
+"""Finding the `rpcfw.Server` that a module creates, so that ``rpcfw run app.py`` serves it with its middleware and
+limits.
+
+A module may also create its server in a function or under ``__main__``, where importing it does not reach. Serving only
+its classes would then silently drop the middleware, so the source is searched for that.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterator, Sequence
+from types import ModuleType
+from typing import Any
+
+from rpcfw._cli.output import CommandError, Exit
+from rpcfw._server.server import Server, serve
+
+_MAKERS = (Server.__name__, serve.__name__)
+_LISTS = ("middleware", "middlewares")
+
+
+def server_of(module: ModuleType) -> tuple[str, Server] | None:
+    """Find the server at the top level of a module, defined there or imported. Returns it with its name; None if there
+    is none.
+
+    Raises:
+        CommandError: there are several.
+    """
+    found: dict[int, tuple[str, Server]] = {}
+    for name, value in vars(module).items():
+        if isinstance(value, Server):
+            found.setdefault(id(value), (name, value))
+    if len(found) > 1:
+        names = [name for name, _ in found.values()]
+        raise CommandError(
+            f"{module.__name__} has {len(names)} servers, {' and '.join(names)}; name one of them: "
+            f"{module.__name__}:{names[0]}",
+            Exit.USAGE,
+        )
+    return next(iter(found.values()), None)
+
+
+def dropped_settings(
+    module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")
+) -> str:
+    """Find middleware, observers or a lifespan that serving the module's classes alone would drop.
+
+    Args:
+        module: the imported module.
+        kinds: the arguments of `rpcfw.serve` to look for.
+
+    Returns:
+        What was found, and where; empty if nothing.
+    """
+    try:
+        tree = ast.parse(inspect.getsource(module))
+    except (OSError, TypeError, SyntaxError):  # there is no source, as for a compiled module
+        return ""
+    of_clients: set[str] = set()
+    for function, call in _calls(tree):
+        given = _given(call, module, kinds)
+        if _makes_server(call.func, module):
+            if given:
+                where = f"in {function}()" if function else "at its top level"
+                return f"{next(iter(given))} (line {call.lineno}, {where})"
+        else:
+            of_clients |= {value.id for value in given.values() if isinstance(value, ast.Name)}
+    for name, value in vars(module).items():
+        if name.lower() in _LISTS and name not in of_clients and _is_middleware(value):
+            return f"middleware (the list {name!r})"
+    return ""
+
+
+def _calls(tree: ast.AST, function: str = "") -> Iterator[tuple[str, ast.Call]]:
+    """Every call in a syntax tree, with the name of the outermost function around it."""
+    for node in ast.iter_child_nodes(tree):
+        inner = function
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            inner = function or node.name
+        if isinstance(node, ast.Call):
+            yield function, node
+        yield from _calls(node, inner)
+
+
+def _makes_server(called: ast.expr, module: ModuleType) -> bool:
+    """Whether an expression is `rpcfw.serve` or a subclass of `Server`, judged by the names in the module."""
+    if isinstance(called, ast.Attribute):
+        return called.attr in _MAKERS
+    if not isinstance(called, ast.Name):
+        return False
+    known: Any = getattr(module, called.id, None)
+    if known is None:  # it may be imported within the function
+        return called.id in _MAKERS
+    return known is serve or (isinstance(known, type) and issubclass(known, Server))
+
+
+def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
+    """The arguments of a call that are of these kinds, including those in a dict that is passed as ``**OPTIONS``."""
+    given: dict[str, ast.expr] = {}
+    for keyword in call.keywords:
+        value = keyword.value
+        is_nothing = isinstance(value, ast.Constant) or (
+            isinstance(value, ast.List | ast.Tuple) and not value.elts
+        )
+        if keyword.arg is not None and keyword.arg in kinds and not is_nothing:
+            given[keyword.arg] = value
+        elif keyword.arg is None and isinstance(value, ast.Name):
+            options = getattr(module, value.id, None)
+            if isinstance(options, dict):
+                given |= {name: value for name in kinds if options.get(name)}
+    return given
+
+
+def _is_middleware(value: object) -> bool:
+    return isinstance(value, Sequence) and bool(value) and all(callable(part) for part in value)

@@ -1,0 +1,134 @@
+"""`rpcfw registry`: serves rpcfw's own registry, with the same signals and the same drain as `rpcfw run`.
+
+With ``--peers`` it is a member of a replicated registry. The Raft code is loaded only then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections import Counter
+from collections.abc import Sequence
+
+import rpcfw
+from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw._cli.serve.app_loader import opened
+from rpcfw._cli.serve.log import start_logging
+from rpcfw._cli.serve.run import RunOptions, loop_factory, prepare_process, serve_opened
+from rpcfw._cli.serve.server_hint import LOOPBACK
+from rpcfw._cli.serve.shutdown import Shutdown
+from rpcfw._server.lifespan import failed_in
+from rpcfw.naming import serve
+from rpcfw.naming.interface import DEFAULT_PORT
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PeerOptions:
+    """The options for a member of a replicated registry.
+
+    Attributes:
+        peers: the addresses of all members, separated by commas; empty for a single registry.
+        data: the data folder of this member.
+        advertise: the address of this member among the peers, if it is not where it listens.
+    """
+
+    peers: str = ""
+    data: str = ""
+    advertise: str = ""
+
+
+def run(
+    listen: Sequence[str], lease_s: float, options: PeerOptions | None = None, *, uvloop: bool | None = None
+) -> None:
+    """Serve a registry until the process is told to stop.
+
+    Args:
+        listen: endpoints.
+        lease_s: seconds until a registration expires after its server has stopped renewing it.
+        options: for a member of a replicated registry.
+        uvloop: see `RunOptions`.
+    """
+    options = options or PeerOptions()
+    peers = _peers(options)
+
+    def make() -> rpcfw.Server:
+        try:
+            return _replicated(listen, lease_s, peers, options) if peers else serve(listen, lease_s=lease_s)
+        except ValueError as error:
+            raise CommandError(str(error), Exit.USAGE) from error
+
+    def tell(server: rpcfw.Server, hint: str) -> None:
+        _tell([rpcfw.Endpoint.parse(peer) for peer in peers] or [server.endpoint])
+
+    prepare_process()
+    start_logging()
+    with Shutdown(say) as shutdown, asyncio.Runner(loop_factory=loop_factory(uvloop)) as runner:
+        try:
+            runner.run(serve_opened(opened(make), RunOptions("the registry"), tell, shutdown))
+        except (ValueError, OSError) as error:
+            if not failed_in(error):
+                raise
+            raise CommandError(f"--data {options.data}: {error}", Exit.USAGE) from error
+    shutdown.end()
+
+
+def _peers(options: PeerOptions) -> list[str]:
+    """Parse the addresses of the peers. Raises CommandError."""
+    texts = [text.strip() for text in options.peers.split(",") if text.strip()]
+    if not texts:
+        for name in ("data", "advertise"):
+            if getattr(options, name):
+                message = f"--{name} is for a registry with --peers; a single one keeps nothing on disk"
+                raise CommandError(message, Exit.USAGE)
+        return []
+    if not options.data:
+        message = "--peers needs --data FOLDER, where this member keeps its log"
+        raise CommandError(message, Exit.USAGE)
+    peers = [_url(text) for text in texts]
+    try:
+        counts = Counter(rpcfw.Endpoint.parse(peer).address for peer in peers)
+    except ValueError as error:
+        raise CommandError(f"--peers: {error}", Exit.USAGE) from error
+    for address, count in counts.items():
+        if count > 1:
+            raise CommandError(f"--peers names {address} {count} times: name each member once", Exit.USAGE)
+    if len(peers) % 2 == 0:
+        spared = len(peers) // 2 - 1
+        say(
+            f"note: {len(peers)} peers tolerate {spared} failed, as {len(peers) - 1} do; an odd number is better"
+        )
+    return peers
+
+
+def _url(text: str) -> str:
+    """Complete the URL of a peer: ``10.0.0.5`` becomes ``tcp://10.0.0.5:7400``."""
+    if "://" in text:
+        return text
+    has_port = ":" in text.rpartition("]")[2] if "[" in text else ":" in text
+    return f"tcp://{text}" if has_port else f"tcp://{text}:{DEFAULT_PORT}"
+
+
+def _replicated(
+    listen: Sequence[str], lease_s: float, peers: Sequence[str], options: PeerOptions
+) -> rpcfw.Server:
+    from rpcfw.naming import replicated
+
+    try:
+        return replicated.serve(
+            listen, peers=peers, data=options.data, advertise=options.advertise or None, lease_s=lease_s
+        )
+    except OSError as error:
+        raise CommandError(f"--data {options.data}: {error.strerror or error}", Exit.USAGE) from error
+
+
+def _tell(endpoints: Sequence[rpcfw.Endpoint]) -> None:
+    first = endpoints[0]
+    if first.scheme in ("tcp", "tls"):
+        url = f"rpcfw://{','.join(map(_place, endpoints))}{'?ca=FILE' if first.scheme == 'tls' else ''}"
+        say(f"servers: rpcfw run app.py --register {url}")
+        say(f"clients: rpcfw.connect({url!r})")
+
+
+def _place(endpoint: rpcfw.Endpoint) -> str:
+    host = "HOST" if endpoint.host in LOOPBACK else endpoint.host
+    return f"{f'[{host}]' if ':' in host else host}:{endpoint.port}"

@@ -1,0 +1,214 @@
+"""`rpcfw run`: serves a target in one process until it is told to stop, and then drains.
+
+Signals and the end of the process are handled in `rpcfw._cli.serve.shutdown`. The workers of
+`rpcfw._cli.serve.supervisor` run the same code, with a link to their supervisor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import gc
+import io
+import os
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+import rpcfw
+from rpcfw._cli.notation import DEFAULT_ENDPOINT
+from rpcfw._cli.output import CommandError, Exit, put, say
+from rpcfw._cli.serve.app_loader import Opened, load_to_serve, origin_of
+from rpcfw._cli.serve.log import start_logging
+from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
+from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
+from rpcfw._cli.serve.server_hint import hint_of
+from rpcfw._cli.serve.shutdown import Shutdown, end_in_time
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._server.lifespan import failed_in
+
+GRACE_S = 10.0
+"""Seconds that a drain waits for calls in progress, by default."""
+LATE_S = 7.0
+"""Seconds after the grace period when a worker that is still running is killed."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RunOptions:
+    """What to serve, and how. All values are plain data, so that they can be passed to another process.
+
+    Attributes:
+        target: see `rpcfw._cli.serve.app_loader`.
+        listen: endpoints. If there are none, those of the target if that is a server, else the default.
+        grace_s: seconds that a drain waits for calls in progress; None for the server's own value.
+        dev: send tracebacks to callers.
+        uvloop: whether to use uvloop; None to use it if it is installed.
+        debug: print errors with their traceback.
+        registration: registries and probes; None if another process handles them.
+        metrics: host and port for Prometheus, empty for none. For a worker, the path of its socket.
+        reload: restart when a source file changes.
+    """
+
+    target: str
+    listen: Sequence[str] = ()
+    grace_s: float | None = None
+    dev: bool = False
+    uvloop: bool | None = None
+    debug: bool = False
+    registration: RegistrationOptions | None = None
+    metrics: str = ""
+    reload: bool = False
+
+
+OnServing = Callable[[rpcfw.Server, str], None]
+"""Called on the event loop once a server accepts calls, with an example command line, or an empty text if it serves
+nothing.
+"""
+ClaimPorts = Callable[[Sequence[Endpoint]], Awaitable[Sequence[str]]]
+"""Reserves the ports of endpoints that several processes will share. Returns the endpoints with their port numbers."""
+
+
+def run(options: RunOptions) -> None:
+    """Serve in this process until it is told to stop."""
+
+    def tell(server: rpcfw.Server, hint: str) -> None:
+        if hint:
+            say(*f"call it: {hint}".splitlines())
+
+    with Shutdown(say) as shutdown:
+        serve(options, tell, shutdown)
+
+
+def serve(
+    options: RunOptions, on_serving: OnServing, shutdown: Shutdown, *, claim: ClaimPorts | None = None
+) -> None:
+    """Run an event loop in this thread and serve until the process is told to stop.
+
+    Args:
+        options: what to serve.
+        on_serving: called once the server accepts calls.
+        shutdown: says when to stop.
+        claim: reserves ports. Given for a worker, which shares its ports with others.
+    """
+    prepare_process()
+    factory = loop_factory(options.uvloop)
+    # before a loop runs, as importing a module may run one
+    opening = load_to_serve(options.target, shutdown.patience_s)
+    try:
+        with asyncio.Runner(loop_factory=factory) as runner:
+            runner.run(serve_opened(opening, options, on_serving, shutdown, claim=claim))
+    except Exception as error:
+        end_in_time(Exit.FAILED)
+        if when := failed_in(error):
+            raise CommandError(f"{options.target} failed {when}: {origin_of(error)}") from error
+        raise
+    except asyncio.CancelledError:  # told to stop before it served anything
+        if not shutdown.is_asked:
+            raise
+    shutdown.end()
+
+
+def prepare_process() -> None:
+    """Flush what handlers print after each line, also into a pipe, as containers have it. Raise the limit of open files
+    and sockets as far as allowed: the default is low for the sake of old programs that use `select`.
+    """
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
+    with contextlib.suppress(ImportError, OSError, ValueError):
+        import resource
+
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        if hard == resource.RLIM_INFINITY:
+            hard = 10_240  # macOS refuses more, although it reports no limit
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def loop_factory(wanted: bool | None) -> Callable[[], asyncio.AbstractEventLoop]:
+    """Choose the event loop: uvloop if it is installed, unless `wanted` is False.
+
+    Raises CommandError if it is wanted and missing.
+    """
+    if wanted is False:
+        return asyncio.new_event_loop
+    try:
+        import uvloop
+    except ImportError:
+        if wanted:
+            raise CommandError("uvloop is not installed; pip install uvloop, or leave out --uvloop") from None
+        return asyncio.new_event_loop
+    return uvloop.new_event_loop
+
+
+async def serve_opened(
+    opening: AbstractAsyncContextManager[Opened],
+    options: RunOptions,
+    on_serving: OnServing,
+    shutdown: Shutdown,
+    *,
+    claim: ClaimPorts | None = None,
+) -> None:
+    """Open the target, and serve it until the process is told to stop and the server has drained."""
+    shutdown.begin()
+    async with opening as opened:
+        server = await _server(opened.served, options, claim)
+        start_logging()  # does nothing if the user's code has set up logging
+        gc.collect()
+        gc.freeze()  # what is loaded now stays; the collector need not look at it again
+        registrations = Registrations(server, options.registration or RegistrationOptions())
+        registrations.check([str(endpoint) for endpoint in server.listen])
+        async with (
+            serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
+            registrations as registrations,
+        ):
+            if not server.endpoints:
+                await _start(server)
+            shutdown.watch(server, has_lifespan=opened.has_lifespan)
+            try:
+                on_serving(server, _announce(server))
+                await registrations.register()
+                await server.wait_closed()
+                await shutdown.finished()
+                # the server has drained, but closing its lifespan may have failed, which this raises
+                await server.drain()
+            except BaseException:
+                await server.close()
+                raise
+
+
+async def _server(
+    served: rpcfw.Server | list[Any], options: RunOptions, claim: ClaimPorts | None
+) -> rpcfw.Server:
+    try:
+        if not isinstance(served, rpcfw.Server):
+            served = rpcfw.serve(*served, listen=[DEFAULT_ENDPOINT], grace_s=GRACE_S)
+        if options.metrics:
+            observe(served)
+        served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)
+        if claim is not None:
+            served.reconfigure(listen=await claim(served.listen), share_ports=True)
+    except ValueError as error:
+        raise CommandError(str(error), Exit.USAGE) from error
+    return served
+
+
+async def _start(server: rpcfw.Server) -> None:
+    try:
+        await server.start()
+    except ValueError as error:  # an endpoint that cannot be served, such as TLS without a certificate
+        if failed_in(error):
+            raise
+        raise CommandError(str(error), Exit.USAGE) from error
+
+
+def _announce(server: rpcfw.Server) -> str:
+    """Print what is served, and where. Returns an example command line."""
+    names = ", ".join(f"{spec.name} {spec.version}" for spec in server.specs) or "nothing"
+    for endpoint in server.endpoints:
+        put(f"serving {names} at {endpoint.address} (pid {os.getpid()})")
+    return hint_of(server)
+
+
+def ignore(line: str) -> None:
+    """Do nothing."""

@@ -1,0 +1,204 @@
+"""Ending a process that serves: it drains when told to stop, and does not wait for handlers that never end.
+
+Everything here runs in threads other than the event loop's, as a handler may block the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from time import monotonic
+from types import TracebackType
+from typing import Any, NoReturn, Self
+
+import rpcfw
+from rpcfw._cli.output import say
+from rpcfw._cli.serve.signals import SignalListener, asks_again
+from rpcfw._server.lifespan import PATIENCE_S
+
+STUCK_S = 1.0
+"""Seconds to wait for threads after the server has ended. Then a handler's thread is considered stuck."""
+CANCELLED_S = 1.5
+"""Seconds after the grace period that cancelled handlers and other tasks have to end."""
+SUPERVISOR_S = 3.0
+"""Seconds that a worker which received a signal itself waits for its supervisor to start the drain."""
+OUTPUT_S = 1.0
+"""Seconds that printing the last message may take, as the reader of the output may have stopped."""
+_STUCK = (
+    "a handler still blocks its thread after the grace period, or ignores its cancellation: ending without it"
+)
+
+
+class Shutdown:
+    """Drains a server at the first request to stop, and ends the process at the second one or if the drain takes too
+    long.
+
+    Enter it in the main thread before importing the user's code. From then on SIGTERM and SIGINT are requests to stop.
+
+    Args:
+        tell: prints what happens.
+        supervised: a supervisor decides when to drain. Signals may be sent to all processes of a service, so a worker
+            first waits for its supervisor's order, and a signal never ends it at once.
+    """
+
+    def __init__(self, tell: Callable[[str], None], *, supervised: bool = False) -> None:
+        self._tell = tell
+        self._supervised = supervised
+        self._signals = SignalListener(self._signalled)
+        self._asked_at: float | None = None
+        self._asking = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._serving: asyncio.Task[Any] | None = None
+        self._server: rpcfw.Server | None = None
+        self._has_lifespan = False
+        self._ends_at: float | None = None
+        self._code = 0
+        self._ending: list[asyncio.Task[None]] = []
+
+    def __enter__(self) -> Self:
+        self._signals.__enter__()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._signals.__exit__(kind, error, trace)
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether the process was told to stop."""
+        return self._asked_at is not None
+
+    def begin(self) -> None:
+        """From now on a request cancels the current task, which closes what it has opened.
+
+        Before this call, a request ends the process.
+        """
+        with self._asking:
+            self._loop, self._serving = asyncio.get_running_loop(), asyncio.current_task()
+        self._signals.take_over()
+
+    def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
+        """From now on a request drains this server.
+
+        With a lifespan, that is closed even if the process has to end at once.
+        """
+        with self._asking:
+            self._server, self._has_lifespan = server, has_lifespan
+        self._signals.take_over()
+
+    def patience_s(self) -> float:
+        """Seconds that closing resources may take: the rest of the grace period, but at least a moment."""
+        left_s = 0.0 if self._ends_at is None or self._code else self._ends_at - monotonic()
+        return max(left_s, PATIENCE_S)
+
+    async def finished(self) -> None:
+        """Wait for the end of the drain, if one has started."""
+        await asyncio.gather(*self._ending)
+
+    def end(self) -> None:
+        """End the process after everything has closed, without waiting for stuck threads."""
+        if self._code:
+            end_now(self._code)
+        end_in_time()
+
+    def _signalled(self, number: signal.Signals) -> None:
+        if self._supervised:
+            _after(SUPERVISOR_S, self.drain, number.name)
+        elif self._asked_at is None:
+            self.drain(number.name)
+        elif asks_again(number, monotonic() - self._asked_at):
+            self._asked_at = monotonic()
+            self._tell(f"{number.name} again: ending at once, {self._calls()} cut off")
+            self.end_soon(128 + number)
+
+    def drain(self, reason: str, grace_s: float | None = None) -> None:
+        """Start to drain, within a grace period that may be shorter than usual. Does nothing if a drain has started."""
+        with self._asking:
+            if self._asked_at is not None:
+                return
+            self._asked_at = monotonic()
+            if self._loop is None or self._serving is None:
+                end_now(0, lambda: self._tell(f"{reason}: ending before it has served"))
+            server = self._server
+        if server is None:
+            self._tell(f"{reason}: ending before it has served")
+            _after(CANCELLED_S + PATIENCE_S, end_now, 0)
+            self._on_loop(self._serving.cancel)
+            return
+        grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
+        self._ends_at = self._asked_at + grace_s
+        _after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0), _end_stuck)
+        self._tell(f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; again to end at once")
+        self._on_loop(self._run, server.drain, grace_s)
+
+    def end_soon(self, code: int) -> None:
+        """End the process with this exit code, after a moment for the lifespan to close.
+
+        The next request does not wait for that.
+        """
+        if self._code or not self._has_lifespan or self._server is None:
+            end_now(code)
+        self._code = code
+        _after(CANCELLED_S + PATIENCE_S, end_now, code)
+        self._on_loop(self._run, self._server.close)
+
+    def _on_loop(self, function: Callable[..., object], *arguments: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed, as the server has ended by itself
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(function, *arguments)
+
+    def _run(self, end: Callable[..., Coroutine[Any, Any, None]], *arguments: float) -> None:
+        self._ending.append(asyncio.get_running_loop().create_task(end(*arguments)))
+
+    def _calls(self) -> str:
+        running = 0 if self._server is None else self._server.running
+        return f"{running:,} call{'' if running == 1 else 's'}"
+
+
+def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
+    """End this process and its child processes at once, whatever they are doing.
+
+    Args:
+        code: the exit code.
+        tell: prints a last message.
+    """
+    with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads while the interpreter exits
+        _after(OUTPUT_S, os._exit, code)
+    for child in multiprocessing.active_children():
+        child.kill()
+    if tell is not None:
+        tell()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+def end_in_time(code: int = 0) -> None:
+    """Let the interpreter exit normally, but if a handler's thread is stuck, end the process with this code."""
+    joined = threading.Event()
+    # runs after all threads have been joined, and before handlers that were registered earlier
+    atexit.register(joined.set)
+
+    def end_if_stuck() -> None:
+        if not joined.wait(STUCK_S):
+            _end_stuck(code)
+
+    threading.Thread(target=end_if_stuck, name="rpcfw-end", daemon=True).start()
+
+
+def _after(delay_s: float, function: Callable[..., object], *arguments: object) -> None:
+    timer = threading.Timer(delay_s, function, arguments)
+    timer.daemon = True
+    timer.start()
+
+
+def _end_stuck(code: int = 0) -> None:
+    end_now(code, lambda: say(_STUCK))

@@ -1,0 +1,127 @@
+"""`rpcfw run --reload`: finds the source files of a module, and notices when they change.
+
+It polls them several times a second. That needs no library and works on every file system. It is cheap, because only
+folders with imported files are watched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from rpcfw._cli.serve.app_loader import LIBRARIES, RPCFW
+
+POLL_S = 0.25
+QUIET_S = 0.1
+"""Seconds without a further change after which a change is complete.
+
+Editors write several files, or replace a file by a new one.
+"""
+
+
+def own_files(error: BaseException | None = None) -> list[str]:
+    """The user's source files that this process has imported, and those in which an import failed."""
+    files = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
+    while error is not None:
+        if isinstance(error, SyntaxError):
+            files.add(error.filename)
+        trace = error.__traceback__
+        while trace is not None:
+            files.add(trace.tb_frame.f_code.co_filename)
+            trace = trace.tb_next
+        error = error.__cause__
+    return sorted(
+        file
+        for file in files
+        if file
+        and file.endswith(".py")
+        and not file.startswith(LIBRARIES)
+        and not Path(file).is_relative_to(RPCFW)
+    )
+
+
+class SourceWatch:
+    """Notices when a Python file in one of the watched folders is changed, added or removed.
+
+    Attributes:
+        folders: the watched folders.
+        changes: number of changes so far.
+    """
+
+    def __init__(self) -> None:
+        self.folders: set[Path] = set()
+        self.changes = 0
+        self._next = asyncio.Event()
+        self._seen: dict[Path, tuple[int, ...]] = {}
+
+    def add(self, files: Iterable[str]) -> None:
+        """Watch the folders of these files as well."""
+        new = {Path(file).resolve().parent for file in files} - self.folders
+        self.folders |= new
+        self._seen.update(_found_in(new))
+
+    async def run(self, on_change: Callable[[Sequence[str]], None]) -> None:
+        """Poll until cancelled. `on_change` is called with the names of the changed files."""
+        while True:
+            names = await self.changed()
+            self.changes += 1
+            on_change(names)
+            self._next.set()
+            self._next = asyncio.Event()
+
+    async def next_change(self, ending: asyncio.Event) -> None:
+        """Wait for the next change that `run` notices, or for this event."""
+        either = [asyncio.ensure_future(event.wait()) for event in (self._next, ending)]
+        try:
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for waiting in either:
+                waiting.cancel()
+
+    async def changed(self) -> list[str]:
+        """Wait for a change to complete. Returns the names of the files."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            found = dict(_found_in(self.folders))
+            if found == self._seen:
+                continue
+            while True:
+                await asyncio.sleep(QUIET_S)
+                later = dict(_found_in(self.folders))
+                if later == found:
+                    break
+                found = later
+            names = sorted(_shown(path) for path in _different(self._seen, found))
+            self._seen = found
+            if names:  # empty if the change was undone
+                return names
+
+
+def _found_in(folders: Iterable[Path]) -> Iterator[tuple[Path, tuple[int, ...]]]:
+    """The Python files in some folders, and the packages there, since a module that could not be imported may be added
+    as one.
+    """
+    for folder in folders:
+        with contextlib.suppress(OSError), os.scandir(folder) as entries:
+            for entry in entries:
+                if entry.name.endswith(".py"):
+                    path = folder / entry.name
+                elif "." not in entry.name:
+                    path = folder / entry.name / "__init__.py"
+                else:
+                    continue
+                with contextlib.suppress(OSError):  # there is no such file, or it was just removed
+                    status = path.stat()
+                    yield path, (status.st_mtime_ns, status.st_size, status.st_ino)
+
+
+def _shown(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
+
+
+def _different(one: Mapping[Path, object], other: Mapping[Path, object]) -> Iterator[Path]:
+    return (path for path in {*one, *other} if one.get(path) != other.get(path))

@@ -1,0 +1,350 @@
+"""`rpcfw run --workers N`: a supervisor of processes that share one port.
+
+The supervisor imports none of the user's code. It reserves the port, starts workers and restarts those that crash,
+tells them when to drain, and handles registries and probes for all of them. The model is that of pre-fork servers such
+as nginx and gunicorn, but without fork: no state is copied, and the kernel distributes connections over the workers
+(SO_REUSEPORT).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from rpcfw._cli.output import Exit, say
+from rpcfw._cli.serve.log import start_logging
+from rpcfw._cli.serve.metrics import page, sockets
+from rpcfw._cli.serve.ports import reserve
+from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
+from rpcfw._cli.serve.run import GRACE_S, LATE_S, RunOptions
+from rpcfw._cli.serve.shutdown import end_now
+from rpcfw._cli.serve.signals import SignalListener, asks_again
+from rpcfw._cli.serve.source_watch import SourceWatch
+from rpcfw._cli.serve.worker_group import WorkerGroup
+from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, WorkerStatus, message_of
+from rpcfw._cli.serve.worker_process import WorkerProcess, exit_reason
+from rpcfw._core.endpoint import Endpoint
+from rpcfw.transport import without_overlap
+
+FIRST_DELAY_S = 0.1
+MAX_DELAY_S = 10.0
+STEADY_S = 30.0
+"""A worker that ran for this long did not crash at its start, so the delays start again at the first one."""
+HURRY_S = 5.0
+"""Seconds that workers have to close their resources when they are told to end at once."""
+MAX_FAILED_STARTS = 5
+"""The supervisor gives up after this number of failed starts in a row while no worker is serving."""
+MAX_MISSED_HEARTBEATS = 10
+"""A worker hangs when it has missed this number in a row. They are counted, so a pause of the supervisor is one."""
+RENEWAL_S = 1.0
+"""Seconds that calls in progress have to end after a file has changed."""
+SIGNALLED_S = 0.5
+"""If a service manager signals all processes of a service, the supervisor's signal arrives within this time after a
+worker's.
+"""
+
+_UNSHARED = ("unix", "udp", "mem")
+
+
+def run_workers(options: RunOptions, count: int) -> None:
+    """Supervise `count` workers until told to stop. Exits with a worker's exit code if one failed."""
+    with contextlib.ExitStack() as held:
+        signals = held.enter_context(SignalListener(lambda _: end_now(0)))
+        registration = options.registration or RegistrationOptions()
+        if registration.register:
+            start_logging()  # logs problems with the registries
+        supervisor = Supervisor(dataclasses.replace(options, registration=None), count, registration, held)
+        if options.listen:
+            supervisor.reserve(options.listen)
+        code = asyncio.run(supervisor.run(signals))
+    if code:
+        raise SystemExit(code)
+
+
+class Supervisor:
+    """Keeps a number of workers running.
+
+    Args:
+        options: for every worker.
+        count: number of workers.
+        registration: registries and probes for all of them together.
+        held: keeps the ports reserved until it is closed.
+    """
+
+    def __init__(
+        self, options: RunOptions, count: int, registration: RegistrationOptions, held: contextlib.ExitStack
+    ) -> None:
+        self._options = options
+        self._grace_s = GRACE_S if options.grace_s is None else options.grace_s
+        self._count = count
+        self._held = held
+        self._metrics = options.metrics
+        self._sockets = held.enter_context(sockets()) if options.metrics else Path()
+        self._workers: set[WorkerProcess] = set()
+        self._served: set[int] = set()
+        self._failed_starts = 0
+        self._watch = SourceWatch() if options.reload else None
+        self._code = 0
+        self._ending = asyncio.Event()
+        self._starting = asyncio.Lock()
+        self._stopping = asyncio.Event()
+        self._asked_at: float | None = None
+        self._group = WorkerGroup()
+        group: Any = self._group  # it has all that `Registrations` needs of a Server
+        self._registrations = Registrations(group, registration)
+        self._all_serve = asyncio.Event()
+        self._failure: BaseException | None = None
+        self._leaving: asyncio.Task[None] | None = None
+
+    def reserve(self, listen: Sequence[str]) -> None:
+        """Reserve the ports of all workers, before any of them listens.
+
+        Raises:
+            CommandError: these endpoints cannot be shared, or clients of a registry could not connect to them.
+            OSError: a port is taken.
+        """
+        endpoints = without_overlap([Endpoint.parse(url) for url in listen])
+        reserved = [
+            # With --reload there is one process at a time, so any endpoint will do. A port stays reserved between two
+            # processes.
+            str(endpoint if self._watch and endpoint.scheme in _UNSHARED else reserve(endpoint, self._held))
+            for endpoint in endpoints
+        ]
+        self._registrations.check(reserved)
+        self._group.listen_at(reserved)
+        self._options = dataclasses.replace(self._options, listen=reserved)
+
+    async def run(self, signals: SignalListener) -> int:
+        """Run until a signal arrives, or until the workers turn out to be unable to start. Returns the exit code.
+
+        Raises the error of a registry or a probe that cannot be used.
+        """
+        async with page(self._metrics, self._sockets), self._registrations as registrations:
+            loop = asyncio.get_running_loop()
+
+            def pass_on(number: signal.Signals) -> None:
+                with contextlib.suppress(RuntimeError):  # the loop is closed, as all workers have ended
+                    loop.call_soon_threadsafe(self._signalled, number)
+
+            signals.hear = pass_on
+            signals.take_over()
+            keepers = [loop.create_task(self._keep_running(number)) for number in range(1, self._count + 1)]
+            others = [loop.create_task(self._kill_overdue()), loop.create_task(self._register(registrations))]
+            if self._watch is not None:
+                others.append(loop.create_task(self._watch.run(self._restart)))
+            try:
+                await asyncio.gather(*keepers)
+            finally:
+                for task in (*others, *keepers):
+                    task.cancel()
+                self._kill()
+        if self._failure is not None:
+            raise self._failure
+        return self._code
+
+    async def _register(self, registrations: Registrations) -> None:
+        """Register once all workers serve; stop if a registry refuses."""
+        await self._all_serve.wait()
+        try:
+            await registrations.register()
+        except Exception as error:
+            self._fail(error)
+
+    async def _keep_running(self, number: int) -> None:
+        """Keep one worker running, and replace it when it crashes."""
+        loop = asyncio.get_running_loop()
+        crashes = 0
+        while not self._ending.is_set():
+            started_at, changes = loop.time(), self._watch.changes if self._watch else 0
+            worker = await self._start(number)
+            ready = await self._wait_until_serving(worker)
+            following = loop.create_task(self._follow_status(worker))
+            try:
+                code = await worker.ended()
+            finally:
+                following.cancel()
+                self._group.remove(number)
+            await asyncio.wait([following])
+            self._workers.discard(worker)
+            worker.forget()
+            if self._watch is not None and not self._ending.is_set():
+                if changes == self._watch.changes:
+                    say(f"it {exit_reason(code)}, and starts again when a file changes")
+                    await self._watch.next_change(self._ending)
+                continue
+            if await self._is_ending(code):
+                self._check_exit(worker, code)
+                return
+            self._failed_starts = 0 if ready else self._failed_starts + 1
+            is_lost = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
+            if not ready and (is_lost or len(self._served) < self._count):
+                say(f"{worker} {exit_reason(code)} before it served; stopping")
+                self._code = code if code > 0 else Exit.FAILED
+                self._stop(self._grace_s)
+                return
+            crashes = 1 if loop.time() - started_at >= STEADY_S else crashes + 1
+            delay_s = min(MAX_DELAY_S, FIRST_DELAY_S * 2 ** (crashes - 1))
+            say(f"{worker} {exit_reason(code)}; a new one starts in {delay_s:g} s")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await self._ending.wait()
+
+    def _restart(self, names: Sequence[str]) -> None:
+        """Have the worker drain, so that a new one starts."""
+        say(f"{', '.join(names)} changed: starting again")
+        for worker in self._workers:
+            worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
+
+    async def _is_ending(self, code: int) -> bool:
+        """Whether a worker with this exit code ended because the whole service is being stopped."""
+        # someone stopped the worker, and may be about to stop the supervisor as well
+        if code in (0, -signal.SIGTERM):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SIGNALLED_S):
+                    await self._ending.wait()
+        return self._ending.is_set()
+
+    async def _start(self, number: int) -> WorkerProcess:
+        path = str(self._sockets / str(number)) if self._metrics else ""
+        async with self._starting:
+            worker = await WorkerProcess.start(number, dataclasses.replace(self._options, metrics=path))
+        self._workers.add(worker)
+        if self._stopping.is_set():
+            worker.order(Order(drain_s=self._grace_s))
+        return worker
+
+    async def _wait_until_serving(self, worker: WorkerProcess) -> bool:
+        """Wait until the worker serves. Returns False if it ended before."""
+        while (line := await worker.line()) is not None:
+            status = message_of(line)
+            if isinstance(status, WorkerStatus):
+                break
+            if isinstance(status, PortRequest):
+                self._give_ports(worker, status)
+            elif self._watch is not None:
+                self._watch.add(status.files)
+        else:
+            return False
+        self._group.update(worker.number, status)
+        if self._options.grace_s is None:
+            self._grace_s = status.grace_s
+        if worker.number not in self._served:
+            self._served.add(worker.number)
+            if len(self._served) == self._count:
+                if self._watch is None:
+                    say(f"{self._count} workers serve (supervisor pid {os.getpid()})")
+                if status.hint:
+                    say(*f"call {'it' if self._watch else 'them'}: {status.hint}".splitlines())
+                self._all_serve.set()
+        return True
+
+    def _give_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
+        """Reserve the ports that a worker's server wants. The first worker's request decides for all."""
+        if not self._options.listen:
+            try:
+                self.reserve(request.listen)
+            except Exception as error:
+                self._fail(error)
+                return
+        worker.order(Order(listen=self._options.listen))
+
+    async def _follow_status(self, worker: WorkerProcess) -> None:
+        """Record each status that a worker reports, and say when it hangs."""
+        loop, missed, hangs = asyncio.get_running_loop(), 0, False
+        reading = loop.create_task(worker.line())
+        try:
+            while True:
+                await asyncio.wait([reading], timeout=HEARTBEAT_S)
+                if not reading.done():
+                    missed += 1
+                    # with --reload it may stand in a debugger
+                    if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
+                        hangs = True
+                        self._group.set_hanging(worker.number, hangs)
+                        say(
+                            f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and the system still gives it "
+                            "connections; if it does not go on, end it with kill -9, and a new one starts"
+                        )
+                    continue
+                if (line := reading.result()) is None:
+                    return
+                reading, missed = loop.create_task(worker.line()), 0
+                if hangs:
+                    hangs = False
+                    self._group.set_hanging(worker.number, hangs)
+                    say(f"{worker} goes on")
+                if line:
+                    self._group.update(worker.number, WorkerStatus.from_line(line))
+        finally:
+            reading.cancel()
+            await asyncio.wait([reading])  # it must not read from a link that is closed
+
+    def _fail(self, error: Exception) -> None:
+        """Stop because of this error, which `run` raises at the end."""
+        if self._failure is None:
+            self._failure = error
+        self._stop(self._grace_s)
+
+    def _signalled(self, number: signal.Signals) -> None:
+        now = asyncio.get_running_loop().time()
+        if self._asked_at is None:
+            self._asked_at = now
+            if not self._ending.is_set():
+                self._ending.set()
+                draining = f"draining {self._counted()}, up to {self._grace_s:g} s"
+                say(f"{number.name}: {draining}; again to end at once")
+                self._leaving = asyncio.get_running_loop().create_task(self._leave())
+        elif asks_again(number, now - self._asked_at):
+            say(f"{number.name} again: ending {self._counted()} at once")
+            self._asked_at = now
+            self._stopping.set()
+            if self._code:
+                self._kill()
+                return
+            self._code = 128 + number
+            for worker in self._workers:
+                worker.order(Order(code=self._code))
+            asyncio.get_running_loop().call_later(HURRY_S, self._kill)
+
+    def _counted(self) -> str:
+        return f"{len(self._workers)} worker{'' if len(self._workers) == 1 else 's'}"
+
+    def _kill(self) -> None:
+        for worker in self._workers:
+            worker.kill()
+
+    async def _leave(self) -> None:
+        """Leave the registries, and then stop."""
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + self._grace_s
+        await self._group.leave_registries(self._grace_s)
+        self._group.health.end()
+        self._stop(max(0.0, ends_at - loop.time()))
+
+    def _stop(self, grace_s: float) -> None:
+        self._ending.set()
+        self._stopping.set()
+        for worker in self._workers:
+            worker.order(Order(drain_s=grace_s))
+
+    def _check_exit(self, worker: WorkerProcess, code: int) -> None:
+        """Check the exit code of a worker that was told to stop.
+
+        One that had not started to serve is ended by the signal itself.
+        """
+        if code not in (0, -signal.SIGTERM) and not self._code:
+            say(f"{worker} {exit_reason(code)} while it drained")
+            self._code = Exit.FAILED
+
+    async def _kill_overdue(self) -> None:
+        await self._stopping.wait()
+        await asyncio.sleep(self._grace_s + LATE_S)
+        for worker in self._workers:
+            say(f"{worker} is still there after the grace; killing it")
+            worker.kill()

@@ -1,0 +1,106 @@
+"""A worker of `rpcfw run --workers N`: a fresh interpreter that serves, connected to its supervisor by a socket.
+
+The worker reports over this socket where it wants to listen, that it accepts calls, and the health of its services. The
+supervisor answers with reserved ports, and orders the drain. When the socket closes, the supervisor has died, and the
+worker drains and ends. It is started as ``python -m rpcfw._cli.serve.worker FD OPTIONS``, by the supervisor only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import sys
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+
+import rpcfw
+from rpcfw._cli.output import reporting, say
+from rpcfw._cli.serve.run import RunOptions, ignore, serve
+from rpcfw._cli.serve.shutdown import Shutdown
+from rpcfw._cli.serve.source_watch import own_files
+from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
+from rpcfw._core.endpoint import Endpoint
+
+
+def main(descriptor: str, options_json: str) -> None:
+    """Serve until the supervisor says to stop, or dies."""
+    options = RunOptions(**json.loads(options_json))
+    link = socket.socket(fileno=int(descriptor))
+    link.set_inheritable(False)
+    reserved: Future[Sequence[str]] = Future()
+    telling: list[asyncio.Task[None]] = []
+
+    async def claim(endpoints: Sequence[Endpoint]) -> Sequence[str]:
+        if options.reload:
+            link.sendall(Sources(own_files()).to_line())
+        if options.listen:  # the ports are reserved already
+            return options.listen
+        link.sendall(PortRequest([str(endpoint) for endpoint in endpoints]).to_line())
+        return await asyncio.wrap_future(reserved)
+
+    def tell(server: rpcfw.Server, hint: str) -> None:
+        link.sendall(_status(server, hint).to_line())
+        telling.append(asyncio.get_running_loop().create_task(_report_changes(link, server, hint)))
+        _send_heartbeats(link)
+
+    with reporting(debug=options.debug), Shutdown(ignore, supervised=True) as shutdown:
+        threading.Thread(
+            target=_follow_orders, args=(link, reserved, shutdown), name="rpcfw-link", daemon=True
+        ).start()
+        try:
+            serve(options, tell, shutdown, claim=claim)
+        except Exception as error:
+            if options.reload:
+                link.sendall(Sources(own_files(error)).to_line())
+            raise
+
+
+def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
+    services = {spec.name: spec.version for spec in server.specs}
+    return WorkerStatus(hint, services, server.health.unhealthy(), server.grace_s)
+
+
+def _send_heartbeats(link: socket.socket) -> None:
+    """Show the supervisor that the event loop runs, from now on."""
+    with contextlib.suppress(OSError):  # the supervisor is gone, or does not read
+        link.send(b"\n", socket.MSG_DONTWAIT)
+    asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
+
+
+async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) -> None:
+    """Report the health of the services to the supervisor whenever it changes."""
+    told = server.health.unhealthy()
+    with contextlib.suppress(OSError):  # the supervisor is gone
+        while not server.health.ended:
+            if told == server.health.unhealthy():
+                await server.health.changed()
+                continue
+            told = server.health.unhealthy()
+            # in a thread, as a supervisor that does not read must not block the loop
+            await asyncio.to_thread(link.sendall, _status(server, hint).to_line())
+
+
+def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdown: Shutdown) -> None:
+    """Follow the supervisor's orders: listen, drain, end. If the supervisor dies, drain too."""
+    # If the supervisor died before it had read everything, the link is reset instead of closed.
+    with contextlib.suppress(OSError), link.makefile("rb") as lines:
+        for line in lines:
+            order = Order.from_line(line)
+            if order.code:
+                shutdown.end_soon(order.code)
+            elif order.drain_s is not None:
+                shutdown.drain("told to stop", order.drain_s)
+            else:
+                reserved.set_result(order.listen)
+    if shutdown.is_asked:
+        return
+    say(f"the supervisor is gone: worker {os.getpid()} drains and ends")
+    shutdown.drain("the supervisor is gone")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,102 @@
+"""The workers of `rpcfw run --workers` as a single server, for registries and health probes.
+
+Each worker reports its status to the supervisor. So the shared port has one registration, and a probe gets one answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+
+from rpcfw._cli.serve.worker_messages import WorkerStatus
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._server.drain import PARTING_S
+from rpcfw.health import Health, Status
+
+logger = logging.getLogger("rpcfw")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class OfferedService:
+    """What registries need to know of a service: its name and version."""
+
+    name: str
+    version: str
+
+
+class WorkerGroup:
+    """Workers that share endpoints. Registrations and probes use it like a `rpcfw.Server`.
+
+    Attributes:
+        instance: identifies this run of the supervisor. Each worker has an identifier of its own, too.
+        specs: the services, known once a worker serves.
+        endpoints: where the workers listen; empty until one does.
+        health: a service is healthy if it is healthy at one of the workers that do not hang.
+    """
+
+    def __init__(self, endpoints: Sequence[str] = ()) -> None:
+        self.instance = f"{new_rng().getrandbits(64):016x}"
+        self.specs: list[OfferedService] = []
+        self.endpoints: tuple[Endpoint, ...] = ()
+        self.health = Health(())
+        self._hanging: set[int] = set()
+        self._endpoints: tuple[Endpoint, ...] = ()
+        self.listen_at(endpoints)
+        self._statuses: dict[int, WorkerStatus] = {}
+        self._before_drain: list[Callable[[], Awaitable[None]]] = []
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether any worker accepts calls, or will when it does not hang any more."""
+        return bool(self._statuses)
+
+    def listen_at(self, endpoints: Sequence[str]) -> None:
+        """Set the endpoints where the workers will listen."""
+        self._endpoints = tuple(Endpoint.parse(url) for url in endpoints)
+
+    def update(self, number: int, status: WorkerStatus) -> None:
+        """Record the status that a worker has reported."""
+        if not self.endpoints:
+            self.endpoints = self._endpoints
+            self.specs = [OfferedService(name, version) for name, version in status.services.items()]
+            self.health = Health(status.services)
+        self._statuses[number] = status
+        self._update_health()
+
+    def remove(self, number: int) -> None:
+        """Remove a worker that has stopped serving."""
+        self._statuses.pop(number, None)
+        self._hanging.discard(number)
+        self._update_health()
+
+    def set_hanging(self, number: int, hangs: bool) -> None:
+        """Record whether the event loop of a worker stands still."""
+        self._hanging = self._hanging | {number} if hangs else self._hanging - {number}
+        self._update_health()
+
+    def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
+        """Register a function to call when the drain starts."""
+        self._before_drain.append(leave)
+
+    async def leave_registries(self, patience_s: float) -> None:
+        """Call these functions, for at most this time."""
+        outcomes: list[BaseException | None] = []
+        try:
+            async with asyncio.timeout(min(patience_s, PARTING_S)):
+                outcomes = await asyncio.gather(
+                    *(leave() for leave in self._before_drain), return_exceptions=True
+                )
+        except TimeoutError:
+            logger.warning("a registry did not take the workers off its list in time")
+        for outcome in outcomes:
+            if isinstance(outcome, Exception):
+                logger.warning("before the drain: %s", outcome)
+
+    def _update_health(self) -> None:
+        running = [status for number, status in self._statuses.items() if number not in self._hanging]
+        for name in self.health.services():
+            well = any(name not in status.unhealthy for status in running)
+            self.health.set(name, Status.SERVING if well else Status.NOT_SERVING)

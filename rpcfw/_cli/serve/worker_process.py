@@ -1,0 +1,94 @@
+"""A worker of `rpcfw run --workers` as its supervisor sees it: a process, and the link to it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import signal
+import socket
+import sys
+from asyncio.subprocess import Process
+
+from rpcfw._cli.serve.run import RunOptions
+from rpcfw._cli.serve.signals import blocked
+from rpcfw._cli.serve.worker_messages import Order
+
+
+@dataclasses.dataclass(eq=False)
+class WorkerProcess:
+    """A running worker, which takes orders over its link.
+
+    Attributes:
+        number: from 1 to the number of workers. A worker's replacement has the same number.
+        process: the operating system's process.
+    """
+
+    number: int
+    process: Process
+    _link: socket.socket
+    _rest: bytes = b""
+
+    @classmethod
+    async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
+        """Start a fresh interpreter that serves. Start one at a time, as signals are blocked meanwhile."""
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with theirs, blocked():
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", "rpcfw._cli.serve.worker", str(theirs.fileno())),
+                json.dumps(dataclasses.asdict(options)),
+                # with --reload, a debugger may need the terminal
+                stdin=None if options.reload else asyncio.subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                # in its own group, a worker does not get Ctrl-C from the terminal; the supervisor passes it on once
+                process_group=None if options.reload else 0,
+            )
+        return cls(number, process, ours)
+
+    async def line(self) -> bytes | None:
+        """The next line from the worker; None when it has ended."""
+        loop = asyncio.get_running_loop()
+        while b"\n" not in self._rest:
+            with contextlib.suppress(ConnectionError):
+                part = await loop.sock_recv(self._link, 4096)
+                if part:
+                    self._rest += part
+                    continue
+            return None
+        line, _, self._rest = self._rest.partition(b"\n")
+        return line
+
+    def order(self, order: Order) -> None:
+        """Send an order. A signal would be ambiguous: other programs may send one that is meant for the whole
+        service.
+        """
+        with contextlib.suppress(OSError):  # the worker has ended
+            self._link.send(order.to_line())
+
+    def kill(self) -> None:
+        """Kill the process."""
+        with contextlib.suppress(ProcessLookupError):
+            self.process.kill()
+
+    async def ended(self) -> int:
+        """Wait for the end of the process. Returns its exit code, or a signal's number as a negative value."""
+        return await self.process.wait()
+
+    def forget(self) -> None:
+        """Close the link after the process has ended."""
+        self._link.close()
+
+    def __str__(self) -> str:
+        return f"worker {self.number} (pid {self.process.pid})"
+
+
+def exit_reason(code: int) -> str:
+    """Describe how a process ended."""
+    if code >= 0:
+        return f"ended with exit code {code}"
+    try:
+        return f"was ended by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"was ended by signal {-code}"

@@ -1,0 +1,312 @@
+"""The servers that a command talks to: one at an endpoint, or those in a registry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import socket
+from collections.abc import AsyncIterator, Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+import rpcfw
+from rpcfw._cli.access import Access
+from rpcfw._cli.output import CommandError, Exit, say, suggestion
+from rpcfw._cli.protocol_detection import other_protocol
+from rpcfw._client.client import DEFAULT_TIMEOUT_S
+from rpcfw._core.endpoint import SCHEMES, Endpoint, plain_url
+from rpcfw._core.endpoint import without_password as shown
+from rpcfw._core.interface import Schema, service_schema, spec_of
+from rpcfw._core.reflection import REFLECTION, Reflection, ServiceInfo
+from rpcfw._protocols.native.client.channel import Channel
+from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.generic import schema_from, services_of
+from rpcfw.health import HEALTH, Health
+from rpcfw.registry import Registration, Registry, is_registry_url, open_registry
+from rpcfw.registry.opening import near_scheme, registry_schemes
+from rpcfw.transport import TlsConfig, TlsTransport, Transport, default_transports
+from rpcfw.transport.certificates import FollowingContext
+
+OWN = {HEALTH: Health, REFLECTION: Reflection}
+"""Services that every server has. They are not listed anywhere."""
+_ASKED = 8
+"""Number of servers to try when a service is to be described."""
+_AT_A_TIME = 16
+_SILENT_S = 0.25
+"""Seconds until a server that has not answered is checked for another protocol.
+
+A distant server has answered by then.
+"""
+_NOBODY_THERE = (ConnectionRefusedError, FileNotFoundError, PermissionError, TimeoutError, socket.gaierror)
+"""Connection errors after which there is no server to check."""
+
+
+class TargetServers:
+    """Servers and their services. Use it as ``async with``.
+
+    Args:
+        access: the URL of a server or a registry, with credentials.
+        timeout_s: of unary calls, and of requests to a registry.
+        tells: print a line on stderr if the server does not answer at first.
+
+    Attributes:
+        client: makes the calls. It retries only if there are several servers.
+
+    Raises:
+        CommandError: the URL cannot be used.
+    """
+
+    def __init__(
+        self, access: Access, timeout_s: float | None = DEFAULT_TIMEOUT_S, *, tells: bool = True
+    ) -> None:
+        url = plain_url(access.url)
+        self._timeout_s = timeout_s
+        self._transports = transports = transports_of(*access.tls, url)
+        self._metadata = access.metadata
+        self._tells = tells
+        self._is_named = access.is_named
+        self.registry = opened(url) if is_registry_url(url) else None
+        self.where = shown(url)
+        if self.registry is not None:
+            self.client = rpcfw.connect(self.registry, timeout_s=timeout_s, transports=transports)
+            return
+        if not url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
+            raise CommandError(_unknown(url), Exit.USAGE)
+        try:
+            self.client = rpcfw.connect(url, timeout_s=timeout_s, middleware=(), transports=transports)
+        except ValueError as error:
+            raise CommandError(str(error), Exit.USAGE) from None
+
+    async def __aenter__(self) -> Self:
+        for node in self.client.nodes:
+            if isinstance(node, Channel):
+                try:
+                    await self._greet(node)
+                except BaseException:
+                    await self.client.close()
+                    raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.client.close()
+        if self.registry is not None:
+            await self.registry.close()
+
+    async def split(self, name: str) -> tuple[str, str | None]:
+        """Split ``shop.Orders``, ``shop.Orders.get`` or ``shop.Orders/get`` into service and method.
+
+        Raises CommandError if there is no such service; the message names those that exist.
+        """
+        try:
+            known = await self._names(_candidates(name))
+        except RpcError as error:
+            if error.code is Code.UNAUTHENTICATED:
+                error.message += (
+                    "; public methods need a login here too, as the command asks for the schema first"
+                )
+            raise
+        service, slash, method = name.partition("/")
+        if slash or name in known or name in OWN:
+            parts = service, method or None
+        else:
+            service, _, method = name.rpartition(".")
+            parts = service, method
+        if parts[0] in known or (self.registry is None and parts[0] in OWN):
+            return parts
+        has = ", ".join(sorted(known)) or "nothing"
+        place = f"at this server; it serves {has}"
+        if self.registry is not None:
+            place = f"at {self.where}, which lists {has}"
+        hint = _suggest_services(parts[0], parts[1], known)
+        raise CommandError(f"there is no service {parts[0] or name!r} {place}{hint}", Exit.REFUSED)
+
+    async def infos(self) -> list[ServiceInfo]:
+        """Describe all services.
+
+        In a registry, one server of each service is asked. Without an answer, the methods are missing.
+        """
+        if self.registry is None:
+            return await self._services_at(self.client)
+        slots = asyncio.Semaphore(_AT_A_TIME)
+
+        async def info(name: str) -> ServiceInfo:
+            try:
+                async with slots, self._servers(name) as client:
+                    found = await self._services_at(client)
+            except RpcError as error:
+                return ServiceInfo(name, "", [], f"no server of it can be asked: {error.message}")
+            return next((one for one in found if one.name == name), ServiceInfo(name, "", []))
+
+        return await asyncio.gather(*(info(name) for name in sorted(await self._names([REFLECTION]))))
+
+    async def schema(self, service: str) -> Schema:
+        """The schema of a service. Raises RpcError."""
+        if self.registry is None:
+            own = OWN.get(service)
+            return (
+                await self._schema_at(self.client, service) if own is None else service_schema(spec_of(own))
+            )
+        async with self._servers(service) as client:
+            return await self._schema_at(client, service)
+
+    async def _names(self, candidates: Sequence[str]) -> dict[str, list[str]]:
+        """The names of the services, with their methods if those are known."""
+        if self.registry is None:
+            return {service.name: service.methods for service in await self._services_at(self.client)}
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return {name: [] for name in sorted(await self.registry.services())}
+        except TimeoutError:
+            raise _silent(self.registry, self.where) from None
+        except RpcError as error:
+            if error.code is not Code.UNIMPLEMENTED:
+                raise
+        # This registry does not list names, as DNS. But a server that it has under one of these names lists its
+        # services.
+        for candidate in candidates:
+            with contextlib.suppress(_NobodyError):
+                async with self._servers(candidate) as client:
+                    return {service.name: service.methods for service in await self._services_at(client)}
+        raise _NobodyError(f"{self.where} has no server of {' or '.join(candidates)}")
+
+    async def _greet(self, channel: Channel) -> None:
+        """Connect, and report soon if another protocol answers.
+
+        For a server that is only slow, the calls themselves wait.
+        """
+        connecting = asyncio.ensure_future(channel.connected())
+        try:
+            await asyncio.wait([connecting], timeout=_SILENT_S)
+            problem = connecting.exception() if connecting.done() else None
+            if isinstance(problem, RpcError) and isinstance(problem.__cause__, _NOBODY_THERE):
+                problem.message += "" if self._is_named else "; name a server with -e URL"
+            elif problem is not None or not connecting.done():
+                if told := await other_protocol(channel.endpoint, connecting):
+                    message = f"no connection to {channel.endpoint.address}: {told}"
+                    raise RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+                await asyncio.wait([connecting], timeout=_SILENT_S)
+            if connecting.done():
+                connecting.result()
+            elif self._tells:
+                say(
+                    f"{channel.endpoint.address} does not answer yet: it is busy, far away, or no rpcfw server; waiting"
+                )
+        finally:
+            connecting.cancel()
+
+    async def _services_at(self, client: rpcfw.Client) -> list[ServiceInfo]:
+        return await services_of(client, metadata=self._metadata)
+
+    async def _schema_at(self, client: rpcfw.Client, service: str) -> Schema:
+        return await schema_from(client, service, metadata=self._metadata)
+
+    @contextlib.asynccontextmanager
+    async def _servers(self, service: str) -> AsyncIterator[rpcfw.Client]:
+        """A client for the servers of one service, to ask for its description."""
+        assert self.registry is not None
+        found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
+        endpoints = sorted((registration.endpoint for registration in found), key=str)[:_ASKED]
+        if not endpoints:
+            raise _NobodyError(f"{self.where} lists no server of {service}")
+        async with rpcfw.connect(
+            *endpoints, timeout_s=self._timeout_s, transports=self._transports
+        ) as client:
+            yield client
+
+
+def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequence[str]]) -> str:
+    """Suggest services for an unknown name: those with a similar name, or those that have a method of this name."""
+    having = [
+        f"{name}.{method or service}" for name, methods in known.items() if (method or service) in methods
+    ]
+    if having and (not service or method is None):
+        return f"; did you mean {' or '.join(having[:3])}?"
+    return suggestion(service, known)
+
+
+class _NobodyError(RpcError):
+    def __init__(self, message: str) -> None:
+        super().__init__(Code.UNAVAILABLE, message, executed=False)
+
+
+def transports_of(
+    ca: Path | None, cert: Path | None, key: Path | None, url: str
+) -> dict[str, Transport] | None:
+    """Transports that use these TLS files for all addresses; None if no file is given.
+
+    If `url` is that of a server, files that are not given come from there.
+
+    Raises CommandError if the files do not belong together, or one cannot be used.
+    """
+    if ca is None and cert is None and key is None:
+        return None
+    try:
+        if plain_url(url).startswith("tls://"):
+            said = TlsConfig.from_endpoint(Endpoint.parse(url))
+            ca = ca or said.ca
+            if cert is None:
+                cert, key = said.certificate, key or said.key
+        config = TlsConfig(certificate=cert, key=key, ca=ca)
+        FollowingContext(config, "client")  # reports a mistake here instead of at each server
+    except OSError as error:
+        raise CommandError(error.strerror or str(error), Exit.USAGE) from None
+    except ValueError as error:
+        if key is None or cert is not None:
+            raise CommandError(str(error), Exit.USAGE) from error
+        raise CommandError("--key is the key of a certificate: give --cert as well", Exit.USAGE) from error
+    return {**default_transports(), "tls": TlsTransport(config)}
+
+
+def _unknown(url: str) -> str:
+    registries = registry_schemes()
+    near = near_scheme(url, [*SCHEMES, *registries]) if "://" in url else ""
+    fix = f"; did you mean {near}://?" if near else ""
+    if re.fullmatch(r"\S+:\d+", url) and "://" not in url:
+        fix = f"; write tcp://{url}"
+    return (
+        f"{url!r} is neither an endpoint nor a registry: start it with one of "
+        f"{', '.join(f'{scheme}://' for scheme in SCHEMES)} for a server, or "
+        f"{', '.join(f'{scheme}://' for scheme in registries)} for a registry"
+        f"{fix}"
+    )
+
+
+def opened(url: str) -> Registry:
+    """Open the registry at a URL. Raises CommandError if it cannot be used."""
+    try:
+        return open_registry(url)
+    except ValueError as error:
+        raise CommandError(str(error), Exit.USAGE) from None
+    except ImportError as error:
+        raise CommandError(str(error)) from None
+
+
+async def first_snapshot(
+    registry: Registry, service: str, timeout_s: float | None, where: str
+) -> frozenset[Registration]:
+    """The servers that a registry lists for a service now.
+
+    Raises RpcError UNAVAILABLE if it does not answer in time.
+    """
+    watch: Any = registry.watch(service)
+    async with contextlib.aclosing(watch) as snapshots:
+        try:
+            async with asyncio.timeout(timeout_s):
+                found: frozenset[Registration] = await anext(snapshots)
+                return found
+        except TimeoutError:
+            raise _silent(registry, where) from None
+
+
+def _silent(registry: Registry, where: str) -> RpcError:
+    why = registry.problem or "it does not answer"
+    return RpcError(Code.UNAVAILABLE, f"nothing can be learnt from {where}: {why}", executed=False)
+
+
+def _candidates(name: str) -> list[str]:
+    service, slash, _ = name.partition("/")
+    return [service] if slash else [part for part in (name.rpartition(".")[0], name) if part]

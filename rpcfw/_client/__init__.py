@@ -1,0 +1,1 @@
+"""The client: stubs, reply streams, and the cluster that selects a node for each call."""

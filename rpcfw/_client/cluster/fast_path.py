@@ -1,0 +1,100 @@
+"""How a plain call gets to one of several nodes while it needs no routing, and what its end means for the node.
+
+Each such call runs this one coroutine. What breakers and statistics do with a call that succeeds is written out here,
+as each function around it would cost the call more than what is done in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Protocol
+
+from rpcfw._client.cluster.node import Node
+from rpcfw._client.cluster.streamed import Passed
+from rpcfw._core.call import Call, Recover
+from rpcfw._core.interface import CallKind
+from rpcfw._core.speedups import end_well
+from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
+from rpcfw.errors import Code, Origin, RpcError
+
+FastPath = tuple[Sequence[Node], Callable[[Sequence[Any], Call], Any] | None]
+"""The nodes that may take any call now, and the balancer's choice among them; None where there is only one."""
+_UNARY = CallKind.UNARY
+
+
+class Nodes(Protocol):
+    """The nodes of a client.
+
+    Attributes:
+        fast_paths: by service, as long as its calls need no routing.
+    """
+
+    fast_paths: dict[str, FastPath]
+
+    def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
+        """Make a call that has no fast path: it has a route or streams, or has to wait."""
+        ...
+
+    def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
+        """Make a call again, which ended with this error."""
+        ...
+
+
+async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) -> Any:
+    """Make a call at one of the nodes of its service; what `recover` makes of a failure is the outcome.
+
+    The node is chosen when the call begins, which may be long after it was made.
+    """
+    method = call.method
+    fast_path = self.fast_paths.get(method.service)
+    if fast_path is None or call.route is not None or method.kind is not _UNARY:
+        return await self.call_with_routing(call, recover)
+    nodes, pick = fast_path
+    node: Node = nodes[0] if pick is None else pick(nodes, call)
+    connection = node.channel.sole
+    if connection is None:
+        return await self.call_with_routing(call, recover)
+    clock, statistics, circuit = node.now, node.statistics, node.circuit
+    began, ticket, future = clock(), 0, None
+    passed: Passed | None = None
+    try:
+        if circuit.closed:
+            ticket = circuit.ticket
+            statistics.in_flight += 1
+        else:
+            passed = node.begins(call, began)
+        future = connection.begin(call, began)
+        if future is None:
+            result = await connection.call_with_checks(call)
+        else:
+            stream = connection.next_stream - 1
+            result = await future
+        now = clock()
+        if node.is_untimed:
+            began = node.counted_from(began, now)
+        end_well(statistics, now, now - began)
+        if passed is not None:
+            for breaker, its in passed:
+                breaker.leave(now, its, False)
+        elif circuit.needs_successes:
+            circuit.leave(now, ticket, False)
+        return result
+    except BaseException as error:
+        if future is not None and isinstance(error, asyncio.CancelledError):
+            connection.give_up(stream, Code.CANCELLED)  # pyright: ignore[reportPossiblyUnboundVariable]  # set with `future`
+        future = None  # it has the error, whose traceback has this frame: a reference cycle
+        if ticket:
+            passed = ((circuit, ticket),)
+        if passed is not None:
+            node.failed(began, error, passed)
+        if not isinstance(error, RpcError):
+            raise
+        error.names_nodes = error.origin is not Origin.REMOTE
+        if isinstance(error, Unsent | Abandoned):
+            again = self.call_again(call, recover, error)
+        elif recover is not None:
+            again = recover(call, began, error)
+        else:
+            raise
+    return await again

@@ -1,0 +1,267 @@
+"""The nodes of one service: which ones the registry lists, which are ejected, and which may take calls.
+
+All of it is worked out when something changes, and not for each call. How a call gets to a node is in `pool`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Protocol
+
+from rpcfw._client.cluster.events import ClusterEvent, EventKind
+from rpcfw._client.cluster.fast_path import FastPath
+from rpcfw._client.cluster.handover import Handover
+from rpcfw._client.cluster.node import Node, WarmingNode
+from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.cluster.peer import Peer
+from rpcfw._client.cluster.priority import preferred, subset_of_each
+from rpcfw._core.call import Call
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw.balancer import Balancer
+from rpcfw.detector import EjectionDecision, Outlier
+from rpcfw.registry import Registration
+
+
+class PoolOwner(Protocol):
+    """What a pool needs of the client it belongs to.
+
+    Attributes:
+        fast_paths: by service, how its calls get a connection without routing. Each pool enters and removes its own.
+    """
+
+    options: ClusterOptions
+    balancer: Balancer
+    client_id: str
+    fast_paths: dict[str, FastPath]
+
+    def acquire(self, endpoint: Endpoint) -> Peer | None:
+        """The peer at an endpoint, with its uses counted up; None where this client has no transport for it."""
+        ...
+
+    def release(self, peer: Peer) -> None:
+        """Count its uses down; after the last one it closes."""
+        ...
+
+    def tell(self, event: ClusterEvent) -> None:
+        """Something happened."""
+        ...
+
+    def problem(self) -> str:
+        """Why the registry cannot be reached; empty when it can, or when there is none."""
+        ...
+
+
+class KnownNodes:
+    """The nodes of one service.
+
+    Attributes:
+        service: its name.
+        nodes: all that are known, by address.
+    """
+
+    def __init__(self, service: str, owner: PoolOwner) -> None:
+        """Know none yet. `owner` is the client."""
+        self.service = service
+        self.nodes: dict[str, Node] = {}
+        self._owner = owner
+        self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick  # what goes in comes out
+        self._options = owner.options
+        self._loop = asyncio.get_running_loop()
+        self._make_node = WarmingNode if owner.options.warm_up_s else Node
+        rules = owner.options.outlier
+        self._outlier = Outlier(rules) if rules is not None else None
+        self._ready: tuple[Node, ...] = ()
+        self._replying: tuple[Node, ...] = ()  # those of them that can reply
+        self._stale = True
+        self._has_breakers = owner.options.breaker is not None or owner.options.method_breaker is not None
+        self._context: contextvars.Context | None = None  # of timers, which else keep that of a call
+        self._panicking = False
+        self._known = False
+        self._descriptions_changed = False
+        self._closed = False
+        self._waiting = Notifier()
+        self._handover = Handover(service)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def close(self) -> None:
+        """Give the nodes up; calls that wait for one fail."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self.nodes.clear()
+        self._ready = self._replying = ()
+        self._closed = True
+        self._leave_fast_path()
+        self._waiting.notify()
+
+    def update(self, registrations: Iterable[Registration]) -> None:
+        """The registry lists these now."""
+        now, self._known = self._loop.time(), True
+        wanted = {registration.endpoint.address: registration for registration in registrations}
+        if self._options.subset is not None:
+            wanted = subset_of_each(wanted, self._owner.client_id, self._options.subset)
+        for address, registration in wanted.items():
+            node = self.nodes.get(address)
+            if node is None:
+                self._add(registration)
+            elif node.registration != registration or node.unlisted_at is not None:
+                if _restarted(node.registration, registration):
+                    self._forget_statistics_of(node)
+                self._descriptions_changed |= node.registration != registration
+                node.describe(registration)
+                node.unlisted_at = None
+        for address in [address for address in self.nodes if address not in wanted]:
+            node = self.nodes[address]
+            if node.unlisted_at is None:
+                node.unlisted_at = now
+        self._refresh()
+
+    def changed(self, peer: Peer) -> None:
+        """The state of a peer has changed."""
+        if peer.address in self.nodes:
+            self._refresh_soon()
+
+    def forget_statistics(self, peer: Peer) -> None:
+        """Forget the statistics of a peer: its server was restarted, or has recovered."""
+        node = self.nodes.get(peer.address)
+        if node is not None:
+            self._forget_statistics_of(node)
+
+    def _add(self, registration: Registration) -> None:
+        peer = self._owner.acquire(registration.endpoint)
+        if peer is None:
+            return
+        node = self._make_node(
+            peer, registration, self._options, self._outlier, self._failed, self._breaker_changed
+        )
+        self.nodes[peer.address] = node
+        if self._context is None and not peer.one_way:
+            self._context = peer.context
+        self._tell_event(EventKind.ADDED, peer.address, "")
+
+    def _remove(self, node: Node, reason: str) -> None:
+        del self.nodes[node.address]
+        if self._outlier is not None:
+            self._apply(self._outlier.forget(node.address))
+        self._owner.release(node.peer)
+        self._tell_event(EventKind.REMOVED, node.address, reason)
+
+    def _forget_statistics_of(self, node: Node) -> None:
+        back = self._outlier.forget(node.address) if self._outlier is not None else []
+        node.reset()
+        node.ejected = False
+        self._apply(back)
+
+    def _refresh_soon(self) -> None:
+        """Refresh before the next call, or in the next turn of the loop: once, however many nodes are lost."""
+        if not self._stale and not self._closed:
+            self._stale = True
+            self._leave_fast_path()
+            self._loop.call_soon(self._refresh_stale, context=self._context)
+
+    def _refresh_stale(self) -> None:
+        if self._stale:
+            self._refresh()
+
+    def _refresh(self, at: float = -math.inf) -> None:
+        """Work out which nodes may be chosen, and when to look again.
+
+        A loop may call a timer slightly before its time, `at`. That time counts, or the timer would be set again.
+        """
+        now, options, self._stale = max(self._loop.time(), at), self._options, False
+        for node in list(self.nodes.values()):
+            if node.unlisted_at is not None:
+                stays = node.peer.up and now < node.unlisted_at + options.stale_node_grace_s
+                if not stays:
+                    self._remove(node, "the registry lists it no longer")
+        if self._outlier is not None:
+            for node in self.nodes.values():
+                node.tell_outlier(now)
+            self._apply(self._outlier.sweep(now))
+        nodes = list(self.nodes.values())
+        up = [node for node in nodes if node.peer.up and self.service not in node.peer.unhealthy]
+        healthy = [node for node in up if not node.ejected]
+        panicking = self._outlier is not None and self._outlier.panicking(len(up), len(healthy))
+        if panicking != self._panicking:
+            self._panicking = panicking
+            text = "too many nodes are ejected: all get calls" if panicking else "ejection counts again"
+            self._tell_event(EventKind.PANIC, "", text)
+        chosen = self._without_stalled(up if panicking or not healthy else healthy, now)
+        chosen = replying = preferred(chosen, nodes, patient=not self._ready)
+        mixed = 0 < sum(node.peer.one_way for node in nodes) < len(nodes)
+        if mixed:
+            replying = tuple(node for node in chosen if not node.peer.one_way)
+        if chosen != self._ready or replying != self._replying or self._descriptions_changed:
+            self._ready, self._replying, self._descriptions_changed = chosen, replying, False
+        if not chosen or mixed or options.routers or self._has_open_breaker():
+            self._leave_fast_path()
+        else:
+            self._owner.fast_paths[self.service] = self._ready, self._pick if len(chosen) > 1 else None
+        self._schedule_refresh(now)
+        self._waiting.notify()
+
+    def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
+        """The nodes that have not stalled, after taking calls back from the others. All, where none could reply."""
+        stalled = [node for node in nodes if node.peer.stalled]
+        if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):
+            return tuple(nodes)
+        self._handover.take(stalled, self.nodes.values(), now)
+        return tuple(node for node in nodes if not node.peer.stalled)
+
+    def _leave_fast_path(self) -> None:
+        self._owner.fast_paths.pop(self.service, None)
+
+    def _has_open_breaker(self) -> bool:
+        return self._has_breakers and any(node.guarded for node in self._ready)
+
+    def _schedule_refresh(self, now: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        looks = [
+            node.unlisted_at + self._options.stale_node_grace_s
+            for node in self.nodes.values()
+            if node.unlisted_at is not None
+        ]
+        if self._outlier is not None and self.nodes:
+            looks.append(self._outlier.next_look())
+        at = min(looks, default=math.inf)
+        if at != math.inf:
+            at = max(at, now)
+            self._timer = self._loop.call_at(at, self._refresh, at, context=self._context)
+
+    def _apply(self, decisions: Iterable[EjectionDecision]) -> None:
+        now = self._loop.time()
+        for decision in decisions:
+            node = self.nodes.get(decision.node_id)
+            if node is None or node.ejected == decision.ejected:
+                continue
+            node.set_ejected(now, decision.ejected)
+            kind = EventKind.EJECTED if decision.ejected else EventKind.RETURNED
+            self._tell_event(kind, node.address, decision.why)
+
+    def _failed(self, node: Node, now: float) -> None:
+        """A call has failed in a way that counts as a failure of its node."""
+        if self._outlier is None or self.nodes.get(node.address) is not node:
+            return  # it was removed, and another may be at its address
+        node.tell_outlier(now)
+        decision = self._outlier.failed(node.address, now)
+        if decision is not None:
+            self._apply([decision])
+            self._refresh()
+
+    def _breaker_changed(self, node: Node, method: str, what: str) -> None:
+        about = f"of {method}: {what}" if method else what
+        self._tell_event(EventKind.BREAKER, node.address, about)
+        self._refresh_soon()
+
+    def _tell_event(self, kind: EventKind, address: str, reason: str) -> None:
+        self._owner.tell(ClusterEvent(self._loop.time(), kind, address, self.service, reason))
+
+
+def _restarted(before: Registration, after: Registration) -> bool:
+    return bool(before.instance and after.instance and before.instance != after.instance)

@@ -1,0 +1,189 @@
+"""The stream that a stub returns: its call begins when the first item is asked for, and ends when the stream is closed.
+
+A reader may be cancelled while it waits for an item, and ask again. Not every stream of a middleware permits that, so a
+task makes the call, and asks for the first items in place of the reader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, Self
+
+from rpcfw._core.items import Batch, Items, batches_of, is_cancel_safe
+from rpcfw._core.runtime.notifier import Notifier
+from rpcfw.errors import Code, RpcError
+
+
+class ReplyStream(Items):
+    """The items of a reply. Closing the stream, or letting go of it before its end, ends the call.
+
+    Args:
+        path: the method's name, for errors.
+        call: makes the call, and gives an async iterator of items that can be closed.
+    """
+
+    __slots__ = ("_reply",)
+
+    def __init__(self, path: str, call: Callable[[], Awaitable[Any]]) -> None:
+        self._reply = _Reply(path, call)
+        super().__init__(self._reply)
+
+    def _interrupted(self) -> None:
+        self._reply.interrupted()
+
+    def __del__(self) -> None:
+        self._reply.let_go(over=self._over)
+
+
+class _Reply:
+    """The batches of a reply, apart from the stream that is read: tracebacks and tasks may keep this, and not that."""
+
+    cancel_safe = True
+
+    def __init__(self, path: str, call: Callable[[], Awaitable[Any]]) -> None:
+        self._path = path
+        self._call = call
+        self._over = False
+        self._items: Any = None
+        self._batches: AsyncIterator[Batch] | None = None  # once they can be asked for directly
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._context: contextvars.Context | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
+        self._given: Batch | BaseException | None = None  # what the task had to give, until somebody takes it
+        self._readers = Notifier()
+        self._asked: asyncio.Future[None] | None = None  # what the task waits for between two batches
+        self._maker = _current_task()
+        self._watches_maker = self._interrupted = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __anext__(self) -> Awaitable[Batch]:
+        self._interrupted = False
+        if self._batches is None or self._given is not None:
+            return self._relayed()
+        return self._batches.__anext__()
+
+    async def aclose(self) -> None:
+        """End the call, if it was made. A task that waits for an item all the same is told so."""
+        self._over = True
+        if self._task is not None and not self._task.done():
+            self._task.cancel()
+            await asyncio.wait([self._task])
+            self._task = None  # its error keeps what it was cancelled in
+        self._given = None
+        self._readers.notify()
+        await self._close_items()
+
+    async def _close_items(self) -> None:
+        items, self._items = self._items, None
+        if items is not None:
+            await items.aclose()
+
+    # when nobody reads it any more
+
+    def interrupted(self) -> None:
+        """A wait for an item was cancelled. The reader may ask again; not if that ends the task which made the
+        stream, although that may be kept, and the stream with it.
+        """
+        self._interrupted = True
+        maker = self._maker()
+        if maker is not None and not self._watches_maker:
+            self._watches_maker = True
+            maker.add_done_callback(self._maker_ended)
+
+    def _maker_ended(self, maker: asyncio.Task[Any]) -> None:
+        self._watches_maker = False
+        if maker.cancelled() and self._interrupted:
+            self._leave()
+
+    def let_go(self, *, over: bool) -> None:
+        """The stream is gone. Called from any thread, since the garbage collector runs in all of them."""
+        loop = self._loop
+        self._over |= over
+        if loop is None or loop.is_closed():
+            return
+        if asyncio._get_running_loop() is loop:
+            self._leave()
+        else:
+            loop.call_soon_threadsafe(self._leave, context=self._context)
+
+    def _leave(self) -> None:
+        maker = self._maker()
+        if maker is not None and self._watches_maker:
+            maker.remove_done_callback(self._maker_ended)
+        if self._over:
+            self._given = None  # an error that nobody has seen: its traceback leads back here
+        elif self._loop is not None:
+            self._closing = self._loop.create_task(self.aclose(), context=self._context)
+
+    # by way of the task
+
+    async def _relayed(self) -> Batch:
+        asked = False
+        while self._given is None:
+            if self._batches is not None:  # another reader has taken the first
+                return await self._batches.__anext__()
+            if self._over:
+                raise self._closed() if asked else StopAsyncIteration
+            if self._task is None:
+                self._begin()
+            if self._asked is not None and not self._asked.done():
+                self._asked.set_result(None)
+            asked = True
+            await self._readers.next_change()
+        given, self._given = self._given, None
+        try:
+            if isinstance(given, BaseException):
+                raise given
+            return given
+        finally:
+            del given  # whose traceback has this frame: a reference cycle
+
+    def _begin(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
+        self._task = self._loop.create_task(self._relay(), name=f"rpcfw {self._path}")
+
+    async def _relay(self) -> None:
+        """Make the call, and give each batch when it is asked for."""
+        outcome: BaseException = self._closed()
+        try:
+            self._items = await self._call()
+            batches = batches_of(self._items)
+            async for batch in batches:
+                if is_cancel_safe(batches):
+                    self._batches = batches
+                self._give(batch)
+                if self._batches is not None:
+                    return
+                self._asked = asyncio.get_running_loop().create_future()
+                await self._asked
+            outcome = StopAsyncIteration()
+        except Exception as error:
+            outcome = error
+        finally:
+            if self._batches is None:
+                self._over = True
+                try:
+                    await self._close_items()
+                finally:
+                    self._give(outcome)
+            del outcome
+
+    def _give(self, what: Batch | BaseException) -> None:
+        self._given = what
+        self._readers.notify()
+
+    def _closed(self) -> RpcError:
+        return RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before its end")
+
+
+def _current_task() -> Callable[[], asyncio.Task[Any] | None]:
+    """The task that runs, without keeping it."""
+    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+    return weakref.ref(task) if task is not None else lambda: None

@@ -1,0 +1,1 @@
+"""The building blocks that the client, the server and all protocols share."""

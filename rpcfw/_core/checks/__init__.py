@@ -1,0 +1,1 @@
+"""Validation of the arguments and options of the public API."""

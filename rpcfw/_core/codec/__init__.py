@@ -1,0 +1,29 @@
+"""Encoding typed values to bytes and decoding them, with one plan for each declared type."""
+
+from rpcfw._core.codec.containers import GUARDED_BYTES
+from rpcfw._core.codec.encoders import Buffer, Encoded, encode_value
+from rpcfw._core.codec.plan import (
+    ArgumentsPlan,
+    Plan,
+    fitting_items,
+    plan_of,
+    plan_of_arguments,
+    plan_of_items,
+    size_of,
+)
+from rpcfw._core.codec.problems import MessageError
+
+__all__ = [
+    "GUARDED_BYTES",
+    "ArgumentsPlan",
+    "Buffer",
+    "Encoded",
+    "MessageError",
+    "Plan",
+    "encode_value",
+    "fitting_items",
+    "plan_of",
+    "plan_of_arguments",
+    "plan_of_items",
+    "size_of",
+]

@@ -1,0 +1,64 @@
+"""Finding the type that is declared at a path in a message, for errors about enums, Literals and classes."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Sequence
+from typing import Any, Literal, get_args, get_origin
+
+from rpcfw._core.codec.structure import bare, fields_of, is_union, sort_of
+
+_MOST_SHOWN = 12
+
+
+def choices_at(declared: Any, path: Sequence[str | int]) -> str:
+    """The values that are allowed at a path, as in "; it must be 'red' or 'blue'"; empty if any value of a type is."""
+    values = [value for part in _types_at(bare(declared), path) for value in _choices(part)]
+    if not values:
+        return ""
+    shown = [repr(value) for value in values[:_MOST_SHOWN]]
+    if len(values) > _MOST_SHOWN:
+        return f"; it must be one of {', '.join(shown)} and {len(values) - _MOST_SHOWN} more"
+    return f"; it must be {' or '.join(filter(None, (', '.join(shown[:-1]), shown[-1])))}"
+
+
+def class_at(declared: Any, path: Sequence[str | int]) -> str:
+    """The name of the class that is declared at a path; empty if there is none, or more than one."""
+    names = {part.__name__ for part in _types_at(bare(declared), path) if _is_class_of_user(part)}
+    return names.pop() if len(names) == 1 else ""
+
+
+def _is_class_of_user(declared: Any) -> bool:
+    return (
+        isinstance(declared, type)
+        and bool(sort_of(declared))
+        and not declared.__module__.startswith("rpcfw._core.codec")
+    )
+
+
+def _choices(declared: Any) -> Sequence[Any]:
+    if isinstance(declared, type) and issubclass(declared, enum.Enum):
+        return [member.value for member in declared]
+    return get_args(declared) if get_origin(declared) is Literal else ()
+
+
+def _types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
+    if is_union(declared):
+        for member in get_args(declared):
+            yield from _types_at(bare(member), path)
+        return
+    if not path:
+        yield declared
+        return
+    step, rest = path[0], path[1:]
+    arguments = get_args(declared)
+    if sort_of(get_origin(declared) or declared):
+        for place, field in enumerate(fields_of(declared)):
+            if step in (field.name, place):
+                yield from _types_at(bare(field.type), rest)
+    elif get_origin(declared) is tuple and Ellipsis not in arguments:
+        if isinstance(step, int) and step < len(arguments):
+            yield from _types_at(bare(arguments[step]), rest)
+    elif arguments:
+        item = arguments[0] if arguments[-1] is Ellipsis else arguments[-1]
+        yield from _types_at(bare(item), rest)

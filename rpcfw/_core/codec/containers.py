@@ -1,0 +1,144 @@
+"""A guard against messages that are small on the wire but huge in memory.
+
+Four megabytes of empty lists take 300 MB as Python objects, and pydantic keeps an error of a kilobyte for each invalid
+value. Only types that can hold many containers are guarded, and only messages larger than `GUARDED_BYTES`. A fast count
+of suspicious bytes comes first; the message is parsed only if that count is too high.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Any, Literal, get_args, get_origin
+
+from rpcfw._core.codec.structure import LISTS, bare, fields_of, is_union, parts_of, remembered, sort_of
+from rpcfw._core.hints import MAPS
+
+GUARDED_BYTES = 64 * 1024
+"""Smaller messages are not checked, as they cannot hold more than 65,536 containers."""
+
+MAX_CONTAINERS = 250_000
+"""The most lists, maps and objects in one message."""
+
+MAX_MODEL_VALUES = 100_000
+"""The most values in one message that pydantic validates."""
+
+_CONTAINER_BYTES = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
+_FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
+
+
+class ContainersError(ValueError):
+    """A message holds more lists and maps than allowed."""
+
+
+@remembered
+def holds_many(declared: Any) -> bool:
+    """Whether a type allows any number of containers, as a collection of anything but scalars does."""
+    within: list[Any] = []
+
+    def walk(part: Any) -> bool:
+        part = bare(part)
+        target, arguments = get_origin(part) or part, get_args(part)
+        if part in _FLAT or target is Literal:
+            return False
+        if part in (Any, object) or sort_of(target) == "model" or part in within:
+            return True
+        if sort_of(target):
+            within.append(part)
+            return any(walk(field.type) for field in fields_of(part))
+        if is_union(part) or (target is tuple and arguments and Ellipsis not in arguments):
+            return any(map(walk, arguments))
+        if target is tuple or target in LISTS or target in MAPS:
+            return not arguments or any(
+                bare(argument) not in _FLAT for argument in arguments if argument is not Ellipsis
+            )
+        return False
+
+    return walk(declared)
+
+
+@remembered
+def holds_models(declared: Any) -> bool:
+    """Whether a type contains pydantic models."""
+    return any(
+        sort_of(get_origin(part) or part) == "model"
+        for part in parts_of(declared, inside=("dataclass", "struct", "typed dict", "named tuple"))
+    )
+
+
+def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VALUES) -> None:
+    """Refuse a msgpack message with more than `limit` values. Raises ContainersError with size and limit."""
+    if len(data) > limit and _more_than(bytes(data), len(data), limit):
+        raise ContainersError(
+            f"the message of {len(data):,} bytes holds more than {limit:,} values, too many for pydantic models; "
+            "use dataclasses, or send it as a stream"
+        )
+
+
+def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONTAINERS) -> None:
+    """Refuse a msgpack message with more than `limit` containers. Raises ContainersError with size and limit."""
+    flat = bytes(data)
+    suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
+    if suspects > limit and _more_than(flat, limit, len(flat)):
+        raise ContainersError(
+            f"the message of {len(flat):,} bytes holds more than {limit:,} lists and maps; send it as a stream"
+        )
+
+
+@functools.cache
+def _runs() -> re.Pattern[bytes]:
+    """A pattern for a run of msgpack values that are no containers, so that they are skipped at the speed of C.
+
+    Text and binary values longer than 15 bytes (31 with the shortest kind of head) are not matched. The caller skips
+    those.
+    """
+    one_of = "[{}]".format
+    kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
+    kinds += [one_of(_escaped(heads)) + f".{{{size}}}" for heads, size in _FIXED.items()]
+    kinds += [_escaped(bytes((0xA0 | size,))) + f".{{{size}}}" for size in range(32)]
+    for heads_of, (width, extra) in _COUNTED.items():
+        short = (_escaped(size.to_bytes(width, "big")) + f".{{{size + extra}}}" for size in range(16))
+        kinds.append(f"{one_of(_escaped(heads_of))}(?:{'|'.join(short)})")
+    return re.compile(f"(?:{'|'.join(kinds)})++".encode(), re.DOTALL)
+
+
+def _escaped(data: bytes) -> str:
+    return "".join(f"\\x{byte:02x}" for byte in data)
+
+
+_FIXED = {
+    b"\xcc\xd0": 1, b"\xcd\xd1\xd4": 2, b"\xd5": 3, b"\xca\xce\xd2": 4, b"\xd6": 5, b"\xcb\xcf\xd3": 8, b"\xd7": 9,
+    b"\xd8": 17,
+}  # fmt: skip
+"""First bytes of numbers and small extensions, with the number of bytes that follow."""
+_COUNTED = {
+    b"\xc4\xd9": (1, 0), b"\xc5\xda": (2, 0), b"\xc6\xdb": (4, 0), b"\xc7": (1, 1), b"\xc8": (2, 1), b"\xc9": (4, 1)
+}  # fmt: skip
+"""First bytes of text, binary and extensions, with the size of their length field, and the number of further bytes that
+it does not count.
+"""
+_SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
+
+
+def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
+    """Parse the values of a msgpack message and count them. Malformed messages are left for the decoder to refuse."""
+    position, containers, values, size, run = 0, 0, 0, len(data), _runs().match
+    while position < size:
+        if passed := run(data, position):
+            position = passed.end()
+            continue
+        head = data[position]
+        if head in _SIZES:
+            width, extra = _SIZES[head]
+            position += 1 + width + extra + int.from_bytes(data[position + 1 : position + 1 + width], "big")
+        elif head in _CONTAINER_BYTES:
+            width = 0 if head < 0xA0 else 2 if head in (0xDC, 0xDE) else 4
+            position += 1 + width
+            count = int.from_bytes(data[position - width : position], "big") if width else head & 0x0F
+            containers += 1
+            values += count * 2 if head < 0x90 or head > 0xDD else count
+            if containers > max_containers or values > max_values:
+                return True
+        else:
+            return False
+    return False

@@ -1,0 +1,154 @@
+"""Encoding values by their declared type: `projection` decides what may be sent, and msgspec encodes it.
+
+Usually all objects are of the declared classes, which takes only a quick check. Otherwise the value is reduced to the
+declared fields. Unless it is an instance of the declared class, the result is also decoded again as the receiver will
+do it, so that an error is raised on the side that has the bug.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.models import pack_foreign
+from rpcfw._core.codec.projection import holds_messages, projection_of, reduced
+from rpcfw._core.speedups.choice import records
+
+Buffer = bytes | bytearray | memoryview
+Encoded = bytes | list[Buffer]
+"""One buffer, or several to be sent one after the other, which saves copying large payloads together."""
+
+LARGE_BYTES = 64 * 1024
+"""A bytes argument of at least this size is sent without being copied into the message."""
+
+ENCODER = msgspec.msgpack.Encoder(enc_hook=pack_foreign)
+encode_value: Callable[[Any], bytes] = ENCODER.encode
+_UNKNOWN = object()
+
+
+def encoder_of(declared: Any, check: Callable[[bytes], object]) -> Callable[[Any], bytes]:
+    """Make the encoder for a declared type.
+
+    Args:
+        declared: the type.
+        check: raises an error if a receiver would refuse a message.
+    """
+    projection = projection_of(declared)
+    if projection.is_open:
+        return encode_value
+    looks, classes = projection.looks, tuple(projection.looks)
+    only = classes[0] if len(classes) == 1 else None
+    look = looks[only] if only is not None else None
+
+    def encode_reduced(value: Any) -> bytes:
+        data = encode_value(reduced(projection, value))
+        if not isinstance(value, classes):
+            check(data)
+        return data
+
+    if only is not None and look is None:
+
+        def encode_flat(value: Any) -> bytes:
+            return encode_value(value) if type(value) is only else encode_reduced(value)
+
+        return encode_flat
+
+    # the common case of a nested message, such as an order with its lines
+    if only is not None and projection.rows is not None:
+        get, row = projection.rows
+
+        def encode_with_rows(value: Any) -> bytes:
+            if type(value) is only:
+                try:
+                    rows = get(value)
+                except AttributeError:  # the field is not set
+                    return encode_value(value)
+                if type(rows) is list:
+                    for item in rows:
+                        if type(item) is not row:
+                            return encode_reduced(value)
+                    return encode_value(value)
+            return encode_reduced(value)
+
+        if records is None:
+            return encode_with_rows
+        return functools.partial(records.encode_rows, only, get, row, encode_value, encode_reduced)
+
+    if only is not None and look is not None:
+
+        def encode_nested(value: Any) -> bytes:
+            return encode_value(value) if type(value) is only and look(value) else encode_reduced(value)
+
+        return encode_nested
+
+    def encode(value: Any) -> bytes:
+        inner = looks.get(type(value), _UNKNOWN)
+        if inner is None or (inner is not _UNKNOWN and inner(value)):  # type: ignore[operator]
+            return encode_value(value)
+        return encode_reduced(value)
+
+    return encode
+
+
+def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
+    """Make the encoder for `bytes`, which does not copy large ones."""
+
+    def encode_bytes(value: Any) -> Encoded:
+        if type(value) is bytes and len(value) >= LARGE_BYTES:
+            return [_binary_head(len(value)), value]
+        return encode(value)
+
+    return encode_bytes
+
+
+def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
+    """Make the function that reduces arguments to their declared types; None if no type needs that.
+
+    Only message classes may have undeclared fields. All other mistakes are left for the receiver to refuse.
+    """
+    parts = [
+        (place, name, projection_of(declared))
+        for place, (name, declared) in enumerate(fields)
+        if holds_messages(declared)
+    ]
+    if not parts:
+        return None
+
+    def reduce(values: tuple[Any, ...]) -> tuple[Any, ...]:
+        for place, name, part in parts:
+            if not part.passes(values[place]):
+                values = (*values[:place], reduced(part, values[place], f".{name}"), *values[place + 1 :])
+        return values
+
+    return reduce
+
+
+def vectored(
+    names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded]
+) -> Callable[[tuple[Any, ...]], Encoded]:
+    """Encode large bytes arguments without copying them.
+
+    They follow the rest of the map, so that the receiver need not copy the last one either.
+    """
+    keys = tuple(encode_value(name) for name in names)
+
+    def encode_vectored(values: tuple[Any, ...]) -> Encoded:
+        if not any(isinstance(value, bytes) and len(value) >= LARGE_BYTES for value in values):
+            return encode(values)
+        parts: list[Buffer] = []
+        small = b"\xde" + len(values).to_bytes(2, "big")
+        for key, value in zip(keys, values, strict=True):
+            if isinstance(value, bytes) and len(value) >= LARGE_BYTES:
+                parts += [key + _binary_head(len(value)), value]
+            else:
+                small += key + encode_value(value)
+        return [small, *parts]
+
+    return encode_vectored
+
+
+def _binary_head(size: int) -> bytes:
+    return b"\xc6" + size.to_bytes(4, "big")

@@ -1,0 +1,145 @@
+"""Replacing type aliases by their definitions for msgspec, which does not support those of typing_extensions, nor
+recursive ones.
+
+A recursive alias is expanded for a few levels. Below these stands a placeholder class. When msgspec reaches it,
+`read_deeper` continues with a new expansion. So JSON-like values of any depth are validated at the speed of msgspec.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, get_origin
+
+import msgspec
+
+from rpcfw._core.codec.structure import Sort, is_union, parts_of, sort_of
+from rpcfw._core.hints import aliased, class_hints, is_alias, rebuilt
+from rpcfw._core.hints import parts_of as parts_in
+
+_MOST_SPELLED_OUT = 64
+"""An alias is expanded within itself until its last level would contain it this number of times."""
+_READ_BY_MSGSPEC: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
+
+Hook = Callable[[Any, Any], Any]
+
+
+class AnyInstance(type):
+    """Makes every value an instance, for placeholder classes whose values are checked elsewhere."""
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True
+
+
+class Deeper(metaclass=AnyInstance):
+    """Placeholder for a type below the last expanded level.
+
+    Any value counts as its instance, because msgspec checks that after the hook.
+    """
+
+    declared: Any
+
+
+def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
+    """Replace the aliases in a type. `around` are the aliases that are being expanded."""
+    if is_alias(declared):
+        if around.count(declared) >= _levels_of(declared):
+            return _deeper(declared)
+        return _spelled_out(declared, around)
+    parts = tuple(expanded(part, around) for part in parts_in(declared))
+    if is_union(declared) and any(isinstance(part, type) and issubclass(part, Deeper) for part in parts):
+        return _deeper(declared)  # msgspec cannot tell the placeholder class from other members of a union
+    return rebuilt(declared, parts)
+
+
+@functools.lru_cache(maxsize=4096)
+def _spelled_out(alias: Any, around: tuple[Any, ...]) -> Any:
+    return expanded(aliased(alias), (*around, alias))
+
+
+@functools.lru_cache(maxsize=4096)
+def _levels_of(alias: Any) -> int:
+    seen: list[Any] = []
+
+    def occurrences(declared: Any) -> int:
+        if declared == alias and seen:
+            return 1
+        if is_alias(declared):
+            if declared in seen:
+                return 0
+            seen.append(declared)
+            declared = aliased(declared)
+        return sum(map(occurrences, parts_in(declared)))
+
+    return int(math.log(_MOST_SPELLED_OUT, max(occurrences(alias), 2))) or 1
+
+
+@functools.lru_cache(maxsize=4096)
+def _deeper(declared: Any) -> Any:
+    return type("Deeper", (Deeper,), {"declared": declared})
+
+
+class _DeeperError(ValueError):
+    """A validation error below the last expanded level, in a form to which msgspec adds the path.
+
+    Attributes:
+        errors: the method of pydantic's error, if a model was invalid.
+    """
+
+    def __init__(self, error: msgspec.ValidationError) -> None:
+        super().__init__(str(error).replace("`$[0]", "`$"))  # remove the index of the holder's only field
+        self.errors = getattr(error.__cause__, "errors", None)
+
+
+def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
+    """Validate a value at a placeholder. Raises ValueError."""
+    try:
+        holder: Any = msgspec.convert((value,), _holder(stand_in.declared, hook), dec_hook=hook)
+    except msgspec.ValidationError as error:
+        raise _DeeperError(error) from error
+    return holder.value
+
+
+@functools.lru_cache(maxsize=4096)
+def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
+    """A class with one field. msgspec caches its analysis of a type only for classes."""
+    holder = msgspec.defstruct("Holder", [("value", expanded(declared))], array_like=True)
+    decoder_of(holder, hook)
+    return holder
+
+
+def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
+    """Make msgspec's decoder for a type, which may contain aliases, also in the fields of classes."""
+    try:
+        return msgspec.msgpack.Decoder(declared, dec_hook=hook)
+    except (TypeError, RecursionError):  # msgspec does not know the alias, or it is recursive
+        with _without_aliases(declared):
+            return msgspec.msgpack.Decoder(expanded(declared), dec_hook=hook)
+
+
+_replacing = threading.Lock()
+
+
+@contextlib.contextmanager
+def _without_aliases(declared: Any) -> Iterator[None]:
+    """Replace the annotations of message classes by ones without aliases while msgspec reads them, which it does
+    once.
+    """
+    with _replacing:
+        spelled_out: dict[Any, dict[str, Any]] = {}
+        for part in parts_of(declared, inside=_READ_BY_MSGSPEC):
+            cls = get_origin(part) or part
+            if sort_of(cls) in _READ_BY_MSGSPEC:
+                hints = class_hints(cls, getattr(cls, "__parameters__", ()))
+                spelled_out[cls] = {name: expanded(hint) for name, hint in hints.items()}
+        written = {cls: cls.__annotations__ for cls in spelled_out}
+        try:
+            for cls, hints in spelled_out.items():
+                cls.__annotations__ = hints
+            yield
+        finally:
+            for cls, hints in written.items():
+                cls.__annotations__ = hints

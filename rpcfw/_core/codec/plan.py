@@ -1,0 +1,297 @@
+"""Plans: how values of a declared type are encoded and decoded.
+
+A plan is made once for each type and mostly consists of functions in C. The declared type alone decides which library
+is used: msgspec for built-in types, dataclasses and Structs, pydantic-core for pydantic models in them, and a pydantic
+TypeAdapter for unions of models, which msgspec cannot tell apart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import enum
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.containers import (
+    GUARDED_BYTES,
+    check_containers,
+    check_values,
+    holds_many,
+    holds_models,
+)
+from rpcfw._core.codec.encoders import (
+    Buffer,
+    Encoded,
+    bytes_encoder,
+    encode_value,
+    encoder_of,
+    reducer_of,
+    vectored,
+)
+from rpcfw._core.codec.expansion import decoder_of
+from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
+from rpcfw._core.codec.records import quick_decoder
+from rpcfw._core.codec.rules import rules_of
+from rpcfw._core.codec.validators import decodable, unpack_foreign, validator_of
+from rpcfw._core.speedups.choice import records
+
+_BINARY_HEAD_BYTES = 5
+_EMPTY_BINARY = b"\xc4\x00"
+_ONE_ITEM = b"\x91"
+"""The first byte of an array with one item."""
+_UNCHANGING = (str, bytes, int, float, type(None), enum.Enum)
+
+
+def size_of(body: Encoded) -> int:
+    """Total number of bytes."""
+    return len(body) if isinstance(body, bytes) else sum(map(len, body))
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class Plan:
+    """Encodes and decodes values of one declared type.
+
+    `encode` and `decode` raise the errors of the library that does the work. Pass these to `encoding_error` or
+    `decoding_error`, which find the invalid part. So valid messages cost nothing extra. `decode_small` is `decode`
+    without the size checks, for messages of up to `GUARDED_BYTES`.
+    """
+
+    type: Any
+    encode: Callable[[Any], Encoded]
+    decode: Callable[[Buffer], Any]
+    decode_small: Callable[[Buffer], Any]
+    read: Any = None
+    """The type to decode if it differs from `type`, as for a list of items."""
+
+    def decode_parts(self, head: bytes, binary: memoryview) -> Any:
+        """Decode a message in two parts.
+
+        Args:
+            head: the message without the content of its last value, which is binary.
+            binary: that content. It covers a whole `bytes` object, which is returned uncopied if the value is declared
+                as `bytes`.
+        """
+        if self.type is bytes and len(head) == _BINARY_HEAD_BYTES:
+            return binary.obj
+        return self.decode(head + binary)
+
+    def encoding_error(self, error: Exception, value: Any) -> MessageError:
+        """The error to raise after `encode` has failed."""
+        return error if isinstance(error, MessageError) else explain_encoding(error, value)
+
+    def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
+        """The error to raise after `decode` has failed."""
+        return explain_decoding(error, data, self.decode, self.read or self.type)
+
+
+def plan_of(declared: Any) -> Plan:
+    """The plan of a declared type. Raises TypeError, with the reason, if the type cannot be serialized."""
+    try:
+        hash(declared)
+    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+        return _make_plan(declared)
+    return _known_plan(declared)
+
+
+def _make_plan(declared: Any) -> Plan:
+    decode, decode_small = _decoders(declared)
+
+    def check(data: bytes) -> None:
+        try:
+            decode(data)
+        except Exception as error:
+            raise explain_decoding(error, data, decode, declared) from None
+
+    encode = encoder_of(declared, check)
+    return Plan(declared, bytes_encoder(encode) if declared is bytes else encode, decode, decode_small)
+
+
+_known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
+
+
+def plan_of_items(item: Any) -> Plan:
+    """The plan for a stream: encodes single items, and decodes arrays of items."""
+    batch = plan_of(list[item])
+    encode = encode_value if item is bytes else plan_of(item).encode  # as one buffer
+    return Plan(item, encode, batch.decode, batch.decode_small, list[item])
+
+
+def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
+    """The valid items at the beginning of a batch that was refused as a whole."""
+    items: list[Any] = []
+    with contextlib.suppress(Exception):
+        for item in msgspec.msgpack.decode(batch, type=list[msgspec.Raw]):
+            items += plan.decode(_ONE_ITEM + bytes(item))
+    return items
+
+
+def plan_of_arguments(name: str, fields: Sequence[tuple[str, Any, Any]], required: Any) -> ArgumentsPlan:
+    """The plan for a call's arguments, which are a tuple in Python and a map with names on the wire.
+
+    Args:
+        name: the name for errors.
+        fields: name, declared type and default of each argument.
+        required: the value that stands for no default.
+    """
+    if not all(default is required or isinstance(default, _UNCHANGING) for _, _, default in fields):
+        return _make_arguments_plan(name, fields, required)
+    exactly: tuple[Any, ...] = tuple(
+        (field, declared, type(default), default) for field, declared, default in fields
+    )
+    try:
+        hash(exactly)
+    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+        return _make_arguments_plan(name, fields, required)
+    return _known_arguments_plan(exactly, required)
+
+
+@functools.lru_cache(maxsize=4096)
+def _known_arguments_plan(fields: tuple[tuple[str, Any, type, Any], ...], required: Any) -> ArgumentsPlan:
+    """One plan for all methods with the same parameters.
+
+    The types of defaults are compared too, because 1 equals True.
+    """
+    return _make_arguments_plan(
+        "arguments", [(name, declared, default) for name, declared, _, default in fields], required
+    )
+
+
+def _make_arguments_plan(name: str, fields: Sequence[tuple[str, Any, Any]], required: Any) -> ArgumentsPlan:
+    specs: list[tuple[str, Any, Any]] = []
+    for field, declared, default in fields:
+        specs.append(
+            (field, decodable(declared), msgspec.field() if default is required else _default(default))
+        )
+    optional = [default is not required for _, _, default in fields]
+    in_order = optional == sorted(optional)
+    record = msgspec.defstruct(name, specs, frozen=True, kw_only=not in_order)
+    names = tuple(field for field, _, _ in fields)
+    decode, decode_record = _decoders(record, [spec[1] for spec in specs])
+
+    def encode_in_order(values: tuple[Any, ...]) -> Encoded:
+        return encode_value(record(*values))
+
+    def encode_by_name(values: tuple[Any, ...]) -> Encoded:
+        return encode_value(dict(zip(names, values, strict=True)))
+
+    encode: Callable[[tuple[Any, ...]], Encoded] = encode_in_order if in_order else encode_by_name
+    if in_order and records is not None:
+        encode = functools.partial(records.encode_arguments, record, encode_value)
+    binaries = [(encode_value(name), place) for place, name in enumerate(names) if fields[place][1] is bytes]
+    binaries.sort(key=lambda binary: -len(binary[0]))
+    if binaries:
+        encode = vectored(names, encode)
+    reduce = reducer_of([(field, declared) for field, declared, _ in fields])
+    if reduce is not None:
+        encode = _after(reduce, encode)
+    return ArgumentsPlan(
+        record,
+        encode,
+        _to_tuple(decode),
+        _to_tuple(decode_record),
+        names=names,
+        binaries=tuple(binaries),
+        decode_record=decode_record,
+    )
+
+
+def _to_tuple(decode: Callable[[Buffer], Any]) -> Callable[[Buffer], tuple[Any, ...]]:
+    astuple = msgspec.structs.astuple
+    return lambda data: astuple(decode(data))
+
+
+def _after(
+    reduce: Callable[[tuple[Any, ...]], tuple[Any, ...]], encode: Callable[[tuple[Any, ...]], Encoded]
+) -> Callable[[tuple[Any, ...]], Encoded]:
+    return lambda values: encode(reduce(values))
+
+
+def _default(value: Any) -> Any:
+    """A default in msgspec's form. Mutable ones are copied for each call that uses them."""
+    if isinstance(value, _UNCHANGING):
+        return msgspec.field(default=value)
+    return msgspec.field(default_factory=lambda: copy.deepcopy(value))
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class ArgumentsPlan(Plan):
+    """The plan for a call's arguments.
+
+    `decode_record` returns a Struct instead of the tuple from `decode_small`, which saves a function call if the caller
+    builds its own tuple.
+    """
+
+    names: tuple[str, ...] = ()
+    binaries: tuple[tuple[bytes, int], ...] = ()
+    """The parameters declared as `bytes`: their encoded names and their positions. Longer names come first."""
+    decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
+
+    def decode_parts(self, head: bytes, binary: memoryview) -> Any:
+        """As in `Plan`."""
+        before = head[:-_BINARY_HEAD_BYTES]
+        for name, place in self.binaries:
+            if before.endswith(name):
+                values: tuple[Any, ...] = self.decode(before + _EMPTY_BINARY)
+                return (*values[:place], binary.obj, *values[place + 1 :])
+        return self.decode(head + binary)
+
+    def encoding_error(self, error: Exception, value: Any) -> MessageError:
+        """As in `Plan`, but names the argument."""
+        return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)))
+
+
+def _decoders(
+    declared: Any, parts: Sequence[Any] = ()
+) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
+    """Decoders for messages of any size, and for small ones.
+
+    `parts` are the field types of a class that was made for one method.
+    """
+    decode = _model_decoder(declared) or _msgspec_decoder(declared)
+    parts = parts or [declared]
+    rules = rules_of(declared) if any(map(rules_of, parts)) else None
+    if rules is None:
+        decode = quick_decoder(declared, decode)
+    else:
+        decode = _then(decode, rules)
+    if not any(map(holds_many, parts)):
+        return decode, decode
+
+    check = check_values if any(map(holds_models, parts)) else check_containers
+
+    def decode_guarded(data: Buffer) -> Any:
+        if len(data) > GUARDED_BYTES:
+            check(data)
+        return decode(data)
+
+    return decode_guarded, decode
+
+
+def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Callable[[Buffer], Any]:
+    return lambda data: check(decode(data))
+
+
+def _msgspec_decoder(declared: Any) -> Callable[[Buffer], Any]:
+    return decoder_of(decodable(declared), unpack_foreign).decode
+
+
+def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:
+    """For a model that is the whole message: call its validator directly, which is faster than through msgspec's
+    hook.
+    """
+    # msgspec reads dataclasses itself
+    is_model = isinstance(declared, type) and not dataclasses.is_dataclass(declared)
+    validate = validator_of(declared) if is_model else None
+    if validate is None:
+        return None
+    decode_plain: Callable[[Buffer], Any] = msgspec.msgpack.Decoder().decode
+
+    def decode_model(data: Buffer) -> Any:
+        return validate(decode_plain(data))
+
+    return decode_model

@@ -1,0 +1,226 @@
+"""Errors about invalid messages: they name the field by its path, the value found there, and what was expected.
+
+This code runs only after an error, so it may take its time. It decodes the message without a type and follows the path
+from the library's error.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.choices import choices_at, class_at
+from rpcfw._core.codec.containers import ContainersError
+from rpcfw._core.codec.plain import converter_of
+
+_STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
+_AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
+_MAX_SHOWN = 60
+_MAX_SEARCHED_BYTES = 1 << 20
+_ANY_KEY = "..."
+"""msgspec's errors have this in a path in place of a dict's key."""
+
+Buffer = bytes | bytearray | memoryview
+
+
+class MessageError(ValueError):
+    """A message does not fit its declared type, or a value cannot be sent. The text names the field by its path, and
+    the value.
+
+    Attributes:
+        summary: the text without the value, for recipients who may not see it.
+    """
+
+    def __init__(self, text: str, summary: str = "") -> None:
+        super().__init__(text)
+        self.summary = summary or text
+
+
+class PlacedError(MessageError):
+    """An error about one part of a value, with the path to that part.
+
+    Args:
+        problem: what is wrong.
+        found: the end of the sentence, with the value.
+        path: the path to the part, with ``.name`` or ``[3]`` for each step.
+    """
+
+    def __init__(self, problem: str, found: str = "", path: str = "") -> None:
+        summary = f"{path.removeprefix('.') or 'the value'}: {problem}"
+        super().__init__(summary + found, summary)
+        self._parts = problem, found, path
+
+    def within(self, step: str) -> PlacedError:
+        """The same error with a longer path, for the object around the value."""
+        problem, found, path = self._parts
+        return PlacedError(problem, found, step + path)
+
+
+def explain_decoding(
+    error: Exception, data: Buffer, decode: Callable[[Buffer], Any], declared: Any
+) -> MessageError:
+    """Convert a decoding error to one that has the path and the invalid value.
+
+    Args:
+        error: the error that `decode` raised.
+        data: the message.
+        decode: called again with parts of the message, to find the key in a dict.
+        declared: the type that `decode` returns.
+    """
+    if isinstance(error, MessageError):
+        return error
+    if isinstance(error, RecursionError):
+        return MessageError("the message is nested too deeply; flatten it or send it as a stream")
+    located: Any = getattr(error, "errors", None)
+    # a pydantic_core.ValidationError; inside other types, msgspec raises its own error instead
+    if callable(located):
+        reported: Any = located
+        problems = reported()[:5]
+        places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
+        told = zip(places, problems, strict=True)
+        shown = "; ".join(f"{place}, got {_shown(problem['input'])}" for place, problem in told)
+        return MessageError(shown, "; ".join(places))
+    cause = error.__cause__
+    if (
+        isinstance(error, msgspec.ValidationError)
+        and cause is not None
+        and callable(getattr(cause, "errors", None))
+    ):
+        prefix, _ = _locate(_path_of(str(error)), data, decode)
+        first = cause.errors()[0]  # type: ignore[attr-defined]  # checked above
+        where = ".".join(part for part in (prefix, _dotted(first["loc"])) if part)
+        summary = f"{where or 'the value'}: {first['msg']}"
+        return MessageError(f"{summary}, got {_shown(first['input'])}", summary)
+    match = _AT.match(str(error))
+    what = match["what"] if match else str(error)
+    path = _path_of(str(error))
+    if isinstance(error, ContainersError):
+        return MessageError(str(error))
+    if not isinstance(error, msgspec.ValidationError):
+        return MessageError(f"the bytes are not a valid message: {what}")
+    steps = [name or (int(index) if index.isdecimal() else index) for name, index in _steps(path)]
+    if what.startswith("Invalid enum value"):
+        what += choices_at(declared, steps)
+    elif what.startswith("Expected `object") and (name := class_at(declared, steps)):
+        what = what.replace("object", name, 1)
+    path, found = _locate(path, data, decode)
+    summary = f"{path or 'the value'}: {what[:1].lower()}{what[1:]}"
+    return MessageError(summary + found, summary)
+
+
+def explain_encoding(error: Exception, value: Any) -> MessageError:
+    """Convert an encoding error to one that names the first part of `value` that cannot be serialized."""
+    for path, part in _parts("", value, 0):
+        place = path or "the value"
+        try:
+            msgspec.msgpack.encode(part, enc_hook=_as_empty)
+        except RecursionError:
+            return MessageError(f"{place}: nested too deeply, or contains itself")
+        except OverflowError:
+            if isinstance(part, datetime.datetime):
+                reason = "is before the year 1 or after the year 9999 in UTC, in which it is sent"
+            else:
+                advice = "declare the field as str or decimal.Decimal to send larger whole numbers"
+                reason = f"does not fit into 64 bits; {advice}"
+        except (TypeError, ValueError, NotImplementedError) as problem:
+            reason = f"cannot be serialized: {problem}"
+        else:
+            continue
+        return MessageError(f"{place}: {_shown(part)} {reason}", f"{place}: a value {reason}")
+    return MessageError(str(error))
+
+
+def _as_empty(value: Any) -> Any:
+    if hasattr(type(value), "__pydantic_validator__") or converter_of(value.__class__):
+        return None
+    raise NotImplementedError(f"objects of type {type(value).__qualname__} cannot be serialized")
+
+
+def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
+    """The scalars in a value, with their paths."""
+    if depth > 100:
+        yield path, value
+    elif isinstance(value, dict):
+        for key, part in value.items():
+            yield from _parts(f"{path}.{key}" if path else str(key), part, depth + 1)
+    elif isinstance(value, list | tuple | set | frozenset):
+        for index, part in enumerate(value):
+            yield from _parts(f"{path}[{index}]", part, depth + 1)
+    else:
+        names = getattr(type(value), "__struct_fields__", None) or getattr(
+            type(value), "__dataclass_fields__", None
+        )
+        fields = {name: getattr(value, name) for name in names} if names else getattr(value, "__dict__", None)
+        if hasattr(type(value), "__pydantic_validator__") or names:
+            yield from _parts(path, fields or {}, depth + 1)
+        else:
+            yield path, value
+
+
+def _path_of(message: str) -> str:
+    """The path at the end of msgspec's message.
+
+    If a value was read in several stages, there are several paths, the innermost first.
+    """
+    match = _AT.match(message)
+    pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
+    return "".join(reversed(pieces)).removeprefix(".")
+
+
+def _steps(path: str) -> list[tuple[str, str]]:
+    """The steps of a path, as pairs of a name and an index, one of which is empty."""
+    return _STEP.findall("." + path if path and not path.startswith("[") else path)
+
+
+def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[str, str]:
+    """Follow a path in a message. Returns the path with the keys of dicts, and the value there as in `: 'three'`. If it
+    cannot be followed, the path is returned unchanged.
+    """
+    if len(data) > _MAX_SEARCHED_BYTES:
+        return path, ""
+    try:
+        message: Any = msgspec.msgpack.decode(data)
+        exact, value = "", message
+        for name, index in _steps(path):
+            key = name or (int(index) if index != _ANY_KEY else _culprit(value, message, path, decode))
+            exact += f".{name}" if name else f"[{key!r}]"
+            value = value[key]
+    except (msgspec.MsgspecError, AttributeError, LookupError, TypeError, ValueError, RecursionError):
+        return path, ""
+    return exact.removeprefix("."), f": {_shown(value)}"
+
+
+def _culprit(entries: dict[Any, Any], message: Any, path: str, decode: Callable[[Buffer], Any]) -> Any:
+    """Find the key of the invalid entry in a dict by bisection, decoding the message with half of the entries each
+    time.
+    """
+    suspects = list(entries.items())
+    while True:
+        half = suspects[: (len(suspects) + 1) // 2]
+        entries.clear()
+        entries.update(half)
+        try:
+            decode(msgspec.msgpack.encode(message))
+            refused = False
+        except msgspec.ValidationError as error:
+            refused = _path_of(str(error)) == path
+        if len(suspects) <= 1:
+            break
+        suspects = half if refused else suspects[len(half) :]
+    if not refused:
+        raise LookupError("none of them")
+    return suspects[0][0]
+
+
+def _dotted(location: tuple[str | int, ...]) -> str:
+    text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
+    return text.removeprefix(".")
+
+
+def _shown(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= _MAX_SHOWN else f"{text[: _MAX_SHOWN - 3]}..."

@@ -1,0 +1,67 @@
+"""Making projections, once for each type."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, get_args, get_origin
+
+from rpcfw._core.codec.projection.collections import fill_array, fill_map, fill_tuple
+from rpcfw._core.codec.projection.projection import Everything, Projection
+from rpcfw._core.codec.projection.records import fill_class
+from rpcfw._core.codec.projection.unions import fill_union
+from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, sort_of
+from rpcfw._core.hints import MAPS
+
+_known: dict[Any, Projection] = {}
+_MOST_KNOWN = 4096
+
+
+def projection_of(declared: Any) -> Projection:
+    """The projection of a declared type. Equal types share one."""
+    maker = _Maker()
+    made = maker.of(declared)
+    if len(_known) + len(maker.made) > _MOST_KNOWN:
+        _known.clear()
+    _known.update(maker.made)
+    return made
+
+
+class _Maker:
+    """Makes projections. Other threads see them only when they are complete."""
+
+    def __init__(self) -> None:
+        self.made: dict[Any, Projection] = {}
+
+    def of(self, declared: Any) -> Projection:
+        """The projection of a type. It may not be complete yet, since types may be recursive."""
+        declared = bare(declared)
+        try:
+            known = _known.get(declared) or self.made.get(declared)
+        except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+            return _fill(Projection(), declared, self)
+        if known is None:
+            known = self.made[declared] = Projection()
+            _fill(known, declared, self)
+        return known
+
+
+def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:
+    target, arguments = get_origin(declared) or declared, get_args(declared)
+    if target in (Any, object):
+        made.looks = Everything()
+    elif target in SCALARS:
+        made.looks.update(dict.fromkeys(SCALARS[target]))
+    elif target is Literal:
+        made.looks.update(dict.fromkeys(map(type, arguments)))
+    elif is_union(declared):
+        fill_union(made, [maker.of(argument) for argument in arguments])
+    elif target is tuple and arguments and Ellipsis not in arguments:
+        fill_tuple(made, arguments, maker.of)
+    elif target is tuple or target in LISTS:
+        fill_array(made, arguments, maker.of)
+    elif target in MAPS:
+        fill_map(made, arguments, maker.of)
+    elif sort_of(target):
+        fill_class(made, declared, target, maker.of)
+    elif isinstance(target, type):
+        made.looks[target] = None
+    return made

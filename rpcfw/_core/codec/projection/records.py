@@ -1,0 +1,156 @@
+"""Projections of message classes: only the declared fields are sent, whatever the class of the object."""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter, itemgetter
+from typing import Any, Literal, get_args, get_origin
+
+import msgspec
+
+from rpcfw._core.codec.models import packer_of, written_fields
+from rpcfw._core.codec.problems import PlacedError
+from rpcfw._core.codec.projection.projection import (
+    Look,
+    Part,
+    Projection,
+    holds_messages,
+    look_at,
+    mismatch,
+    reduced,
+)
+from rpcfw._core.codec.structure import Field, Sort, bare, fields_of, sort_of
+
+
+def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
+    """Complete the projection of a message class.
+
+    The checks are set first, as a field may refer to the class itself.
+    """
+    sort, fields = sort_of(cls), fields_of(declared)
+    if getattr(cls, "__pydantic_root_model__", False):
+        made.looks[cls] = lambda value: root.passes(value.root)
+        root = of(fields[0].type)
+        made.reduce = lambda value: reduced(root, value.root if isinstance(value, cls) else value, "")
+        made.form = root.form
+        return
+    deep = [field for field in fields if holds_messages(field.type)]
+    parts: list[Part] = []
+    if sort == "typed dict":
+        made.looks[dict] = _look_at_entries(frozenset(field.name for field in fields), parts)
+    else:
+        made.looks[cls] = look_at(parts) if deep else None
+    record = _Record(cls, sort, fields)
+    made.reduce, made.constants = record.reduce, record.constants
+    made.names = frozenset(field.name for field in fields)
+    made.form = "array" if record.is_array else "map"
+    for field in deep:
+        part = record.parts[field.name] = of(field.type)
+        get = itemgetter(field.name) if sort == "typed dict" else attrgetter(field.attribute)
+        parts.append((get, part))
+    if len(parts) == 1 and sort in ("dataclass", "struct", "model") and parts[0][1].items is not None:
+        made.rows = parts[0][0], parts[0][1].items
+
+
+def _look_at_entries(names: frozenset[str], parts: Sequence[Part]) -> Look:
+    look_inside = look_at(parts)
+
+    def look(value: dict[str, Any]) -> bool:
+        return value.keys() <= names and look_inside(value)
+
+    return look
+
+
+class _Record:
+    """Reduces an object to the fields of the declared message class."""
+
+    __slots__ = (
+        "_cls",
+        "_fields",
+        "_keeps_more",
+        "_sort",
+        "_tag",
+        "_written",
+        "constants",
+        "is_array",
+        "parts",
+    )
+
+    def __init__(self, cls: Any, sort: Sort, fields: Sequence[Field]) -> None:
+        self._cls = cls
+        self._sort = sort
+        self._fields = fields
+        self.parts: dict[str, Projection] = {}
+        config = cls.__struct_config__ if sort == "struct" else None
+        self._tag: dict[str, Any] = (
+            {} if config is None or config.tag is None else {config.tag_field: config.tag}
+        )
+        self.is_array = sort == "named tuple" or (config is not None and config.array_like)
+        self._written = frozenset(written_fields(cls) if sort == "model" else ())
+        self._keeps_more = sort == "model" and cls.model_config.get("extra") == "allow"
+        literals = [(field.name, bare(field.type)) for field in fields]
+        self.constants = {name: get_args(hint) for name, hint in literals if get_origin(hint) is Literal}
+        self.constants |= {name: (value,) for name, value in self._tag.items()}
+
+    def reduce(self, value: Any) -> Any:
+        """The fields by name, or in order if the class is sent as an array."""
+        if self._sort == "model" and isinstance(value, self._cls):
+            return self._reduce_model(value)
+        given = self._read(value)
+        for name, part in self.parts.items():
+            if name in given:
+                given[name] = reduced(part, given[name], f".{name}")
+        if self.is_array:
+            return [
+                *self._tag.values(),
+                *(given[field.name] for field in self._fields if field.name in given),
+            ]
+        return {**self._tag, **given} if self._tag else given
+
+    def _reduce_model(self, value: Any) -> Any:
+        """The fields as pydantic serializes them. A serializer may change the form of a field or of the whole model."""
+        packed = packer_of(self._cls)(value)
+        if not isinstance(packed, dict):
+            return packed
+        given = dict(packed)
+        for name, part in self.parts.items():
+            if name in given:
+                try:
+                    given[name] = reduced(part, given[name], f".{name}")
+                except PlacedError:
+                    if name not in self._written:
+                        raise
+        return given
+
+    def _read(self, value: Any) -> dict[str, Any]:
+        if self._sort not in ("dataclass", "struct") or not isinstance(value, self._cls):
+            given = self._read_foreign(value)
+            if given is not None:
+                return given
+        given = {}
+        for field in self._fields:
+            part = getattr(value, field.attribute, _ABSENT)
+            # an array needs a value at every position
+            if part is not _ABSENT and (part is not msgspec.UNSET or self.is_array):
+                given[field.name] = part
+        return given
+
+    def _read_foreign(self, value: Any) -> dict[str, Any] | None:
+        """The fields of an object that is no instance of the class; None if it lacks them."""
+        cls, fields = self._cls, self._fields
+        if isinstance(value, Mapping):
+            if self._keeps_more:
+                return dict(value)
+            return {field.name: value[field.name] for field in fields if field.name in value}
+        if isinstance(value, tuple | list) and self.is_array:
+            items = value[len(self._tag) :]
+            if len(items) > len(fields) or [*value[: len(self._tag)]] != [*self._tag.values()]:
+                raise mismatch(f"{cls.__name__} with {len(fields)} values", value)
+            return {field.name: item for field, item in zip(fields, items, strict=False)}
+        if not sort_of(type(value)):
+            raise mismatch(cls.__name__, value)
+        return None
+
+
+_ABSENT: typing.Final = object()

@@ -1,0 +1,53 @@
+"""Projections of unions: a value is reduced as the member to which it belongs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from typing import Any
+
+from rpcfw._core.codec.projection.projection import Everything, Projection, mismatch
+from rpcfw._core.codec.structure import sort_of
+
+
+def fill_union(made: Projection, members: Sequence[Projection]) -> None:
+    """Complete the projection of a union from those of its members."""
+    if any(member.is_open for member in members):  # such as Any | None
+        made.looks = Everything()
+        return
+    made.form = next((member for member in members if member.form != "value"), made).form
+    owners = {cls: member for member in reversed(members) for cls in member.looks}
+    for member in members:
+        made.looks |= member.looks
+
+    def reduce(value: Any) -> Any:
+        for cls in type(value).__mro__:
+            if cls in owners:
+                return owners[cls].reduce(value)
+        if isinstance(value, Mapping) or sort_of(type(value)):
+            return _member_for(value, members).reduce(value)
+        arrays = [member for member in members if member.form == "array"]
+        return arrays[0].reduce(value) if arrays and isinstance(value, Sequence | Set) else value
+
+    made.reduce = reduce
+
+
+def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
+    """The member to which a map, or an object of another class, belongs. If members have constants, these decide.
+
+    A map may lack fields with a default. Then it belongs to the member that has most of its keys.
+    """
+    maps = [member for member in members if member.form == "map"]
+    is_map = isinstance(value, Mapping)
+    for member in maps:
+        given = value if is_map else {name: getattr(value, name, None) for name in member.constants}
+        if all(given.get(name) in allowed for name, allowed in member.constants.items()):
+            return member
+    if is_map:
+        possible = [
+            member
+            for member in maps
+            if all(value.get(name, allowed[0]) in allowed for name, allowed in member.constants.items())
+        ]
+        if possible:
+            return max(possible, key=lambda member: len(member.names & value.keys()))
+    raise mismatch("a value that the union allows", value)

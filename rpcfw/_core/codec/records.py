@@ -1,0 +1,211 @@
+"""Choosing the types that the compiled core decodes: dataclasses and pydantic models of numbers, text, lists and other
+such classes.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, get_args, get_origin
+
+from rpcfw._core.codec.structure import fields_of, is_union, sort_of
+from rpcfw._core.codec.validators import unpack_foreign
+from rpcfw._core.speedups import choice
+
+_SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
+"""The same numbers as in `records.c`."""
+_MAX_FIELDS = 64
+_MAX_PLACES = 1000
+"""Limits the size of a shape.
+
+It contains a class once for each field of that type, so mutual references would double it at each level.
+"""
+
+
+class Shape(NamedTuple):
+    """What the core needs to know of a type.
+
+    Attributes:
+        scalars: the sum of their numbers.
+        item: the shape of a list's items.
+        cls: a dataclass or model.
+        fields: the names of its fields, with their shapes.
+        state: what an instance of a model keeps beside its fields.
+    """
+
+    scalars: int = 0
+    item: Any = None
+    cls: type | None = None
+    fields: tuple[tuple[str, Any], ...] = ()
+    state: dict[str, Any] | None = None
+
+
+def quick_decoder(declared: Any, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """A faster decoder for the type if the compiled core supports it, else `decode` itself."""
+    if choice.records is None:
+        return decode
+    try:
+        shape = _shape_of(declared, (), iter(range(_MAX_PLACES)))
+    except (_UnfitError, TypeError):  # not hashable, because of the metadata in an Annotated
+        return decode
+    has_record = shape.cls is not None or (shape.item is not None and shape.item.cls is not None)
+    quick: Callable[[Any], Any] = choice.records.Decoder(shape, decode) if has_record else decode
+    return quick
+
+
+class _UnfitError(Exception):
+    """The compiled core does not support a type."""
+
+
+def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> Shape:
+    """Raises _UnfitError for all other types, including annotated ones, which may have constraints."""
+    if next(places, None) is None:
+        raise _UnfitError
+    if declared is None:
+        declared = type(None)
+    if declared in _SCALARS:
+        return Shape(_SCALARS[declared])
+    if get_origin(declared) is list and get_args(declared):  # `typing.List` has none
+        return Shape(item=_shape_of(get_args(declared)[0], within, places))
+    if is_union(declared):
+        return _union_of([_shape_of(part, within, places) for part in get_args(declared)])
+    if sort_of(declared) == "dataclass" and declared not in within and _is_simple(declared):
+        fields = tuple(
+            (field.name, _shape_of(field.type, (*within, declared), places)) for field in fields_of(declared)
+        )
+        return Shape(cls=declared, fields=fields)
+    if sort_of(declared) == "model":
+        return _ModelReader(places).shape_of(declared)
+    raise _UnfitError
+
+
+def _union_of(parts: list[Shape]) -> Shape:
+    scalars, item, record = 0, None, Shape()
+    for part in parts:
+        if (item and part.item) or (record.cls and part.cls):
+            raise _UnfitError
+        scalars |= part.scalars
+        item = item or part.item
+        record = record if record.cls else part
+    return record._replace(scalars=scalars, item=item)
+
+
+def _is_simple(cls: Any) -> bool:
+    """Whether creating an instance does nothing but set its fields."""
+    fields = dataclasses.fields(cls)
+    return (
+        0 < len(fields) <= _MAX_FIELDS
+        and all(field.init for field in fields)
+        and cls.__new__ is object.__new__
+        and not hasattr(cls, "__post_init__")
+        and not hasattr(cls, "__del__")  # it would see objects that are given up
+        and not inspect.isabstract(cls)
+    )
+
+
+# ------------------------------------------------------------------------------------------------ pydantic models
+
+_SAMPLES = {"none": None, "bool": True, "int": 0, "float": 0.0, "str": "", "bytes": b""}
+"""The scalars by their names in pydantic's schemas, each with a value."""
+_ANYWHERE = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
+_HARMLESS = {
+    **dict.fromkeys((*_SAMPLES, "nullable"), _ANYWHERE),
+    "union": _ANYWHERE | {"choices"},
+    "list": _ANYWHERE | {"items_schema"},
+    "default": _ANYWHERE | {"default", "default_factory", "default_factory_takes_data", "validate_default"},
+    "definitions": _ANYWHERE | {"definitions"},
+    "definition-ref": _ANYWHERE | {"schema_ref"},
+    "model": _ANYWHERE | {"cls", "config", "custom_init", "frozen", "generic_origin", "root_model"},
+    "model-fields": _ANYWHERE | {"computed_fields", "fields", "model_name"},
+    "model-field": _ANYWHERE | {"frozen", "serialization_alias", "serialization_exclude", "validation_alias"},
+    "config": _ANYWHERE
+    | {"title", "extra_fields_behavior", "from_attributes", "revalidate_instances", "validate_default"}
+    | {"hide_input_in_errors", "serialize_by_alias", "validate_by_alias", "validate_by_name"},
+}
+"""What the parts of a schema may say without a difference for values that are exactly of the declared types."""
+
+
+class _ModelReader:
+    """Reads the schemas by which pydantic validates models.
+
+    The core decodes models whose validators only check types. All others, and what is not known here, are left to
+    pydantic.
+    """
+
+    def __init__(self, places: Iterator[int]) -> None:
+        self._places = places
+        self._definitions: dict[str, Any] = {}
+
+    def shape_of(self, model: Any) -> Shape:
+        """Raises _UnfitError."""
+        from pydantic import PydanticUserError, TypeAdapter, ValidationError
+
+        try:
+            return self._shape_in(TypeAdapter(model).core_schema, ())
+        except (PydanticUserError, ValidationError) as error:  # such as a name that is defined later
+            raise _UnfitError from error
+
+    def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
+        """`within` are the definitions around the schema."""
+        kind = _checked(schema)["type"]
+        if next(self._places, None) is None:
+            raise _UnfitError
+        if kind in _SAMPLES:
+            return Shape(_SCALARS[type(_SAMPLES[kind])])
+        if kind == "model":
+            return self._shape_of_fields(schema, within)
+        if kind == "list":
+            return Shape(item=self._shape_in(schema.get("items_schema", {}), within))
+        if kind == "union":
+            choices = [
+                part[0] if isinstance(part, tuple) else part for part in schema["choices"]
+            ]  # with a tag
+            return _union_of([self._shape_in(choice, within) for choice in choices])
+        if kind == "definition-ref":
+            name = schema["schema_ref"]
+            if name in within:
+                raise _UnfitError
+            return self._shape_in(self._definitions[name], (*within, name))
+        self._definitions |= {part["ref"]: part for part in schema.get("definitions", ())}
+        inner = self._shape_in(schema["schema"], within)
+        return _union_of([Shape(_SCALARS[type(None)]), inner]) if kind == "nullable" else inner
+
+    def _shape_of_fields(self, schema: Any, within: tuple[str, ...]) -> Shape:
+        from pydantic import BaseModel
+        from pydantic_core import SchemaValidator
+
+        cls, fields = schema["cls"], _checked(schema["schema"]).get("fields", {})
+        config = _checked({"type": "config", **schema.get("config", {})})
+        attributes = {name for base in cls.__mro__ for name in vars(base)}
+        if (
+            schema.get("custom_init")
+            or schema.get("root_model")
+            or config.get("extra_fields_behavior") == "allow"
+            or cls.__new__ is not object.__new__
+            or hasattr(cls, "__del__")
+            or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin is told of validations
+            or not 0 < len(fields) <= _MAX_FIELDS
+            or not attributes.isdisjoint(fields)  # they may be descriptors
+        ):
+            raise _UnfitError
+        shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], within)) for name in fields)
+        sample = unpack_foreign(cls, _sample_of(Shape(fields=shapes)))
+        state = {name: part for name, part in BaseModel.__getstate__(sample).items() if name != "__dict__"}
+        return Shape(cls=cls, fields=shapes, state=state)
+
+
+def _checked(schema: Any) -> Any:
+    """The schema, if all that it says is harmless. Raises _UnfitError."""
+    if not schema.keys() <= _HARMLESS.get(schema.get("type"), frozenset()):
+        raise _UnfitError
+    return schema
+
+
+def _sample_of(shape: Shape) -> Any:
+    """A message of this shape."""
+    if shape.fields:
+        return {name: _sample_of(part) for name, part in shape.fields}
+    if shape.item:
+        return []
+    return next(value for value in _SAMPLES.values() if shape.scalars & _SCALARS[type(value)])

@@ -1,0 +1,216 @@
+"""Checking the constraints and validators in `Annotated` that msgspec does not support: those of annotated_types and
+pydantic.
+
+Within pydantic models, pydantic checks them. Elsewhere nothing would, so decoded values are passed to pydantic, but
+only where their type has such rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Any, NewType, NotRequired, Required, get_args, get_origin
+
+from msgspec import UNSET
+from msgspec.structs import force_setattr
+
+from rpcfw._core.codec.problems import PlacedError
+from rpcfw._core.codec.structure import bare, fields_of, parts_of, remembered, sort_of
+from rpcfw._core.hints import aliased, is_alias, rebuilt
+from rpcfw._core.hints import parts_of as parts_in
+
+Check = Callable[[Any], Any]
+"""Returns the value, which a validator may have changed. Raises PlacedError."""
+Fields = list[tuple[str, str, Check | None, "Classes"]]
+"""The fields of a class: attribute, name, the check for its rules, and the classes of objects in it."""
+Classes = Mapping[type, Fields]
+"""Classes by type. Different uses of a generic class are separate, as their fields have different types."""
+
+_MAKERS = ("annotated_types", "pydantic", "pydantic_core")
+
+
+@remembered
+def rules_of(declared: Any) -> Check | None:
+    """The function that checks all rules in a type; None if there are none.
+
+    Raises TypeError if a rule cannot be checked.
+    """
+    known: list[tuple[Any, Fields]] = []
+    classes = _classes_in(declared, known)
+    own = _own_rules(declared)
+    if not _leave_out_what_has_no_rules(known):
+        return own
+
+    def check(value: Any) -> Any:
+        _visit(value, classes)
+        return value if own is None else own(value)
+
+    return check
+
+
+def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
+    """The classes of objects in a value of a type, without those in the objects' fields.
+
+    `known` collects all classes.
+    """
+    found: dict[type, Fields] = {}
+    for part in parts_of(declared, inside=("typed dict", "named tuple")):
+        cls = get_origin(part) or part
+        if sort_of(cls) in ("dataclass", "struct"):
+            found[cls] = _fields_in(part, known)
+    return found
+
+
+def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
+    for other, fields in known:
+        if other == declared:
+            return fields
+    fields = []
+    known.append((declared, fields))  # before its fields, as the class may be recursive
+    for field in fields_of(declared):
+        classes = _classes_in(field.type, known)
+        fields.append((field.attribute, field.name, _own_rules(field.type), classes))
+    return fields
+
+
+def _leave_out_what_has_no_rules(known: list[tuple[Any, Fields]]) -> bool:
+    """Remove fields without rules, so that large lists without rules are not visited.
+
+    Returns False if no rule is left.
+    """
+    ruled: set[int] = set()
+
+    def leads(field: tuple[str, str, Check | None, Classes]) -> bool:
+        return field[2] is not None or any(id(inner) in ruled for inner in field[3].values())
+
+    while found := {id(fields) for _, fields in known if any(map(leads, fields))} - ruled:
+        ruled |= found
+    for _, fields in known:
+        fields[:] = filter(leads, fields)
+    return bool(ruled)
+
+
+def _visit(value: Any, classes: Classes) -> None:
+    """Check the objects in a value that was just decoded. They may be changed, as no other code has them yet."""
+    if isinstance(value, list | tuple | set | frozenset):
+        parts = [(f"[{place}]", part, classes) for place, part in enumerate(value)]
+    elif isinstance(value, dict):
+        parts = [(f"[{key!r}]", part, classes) for key, part in value.items()]
+    else:
+        parts = []
+        for attribute, name, check, classes_there in classes.get(type(value), ()):
+            inside = getattr(value, attribute, None)
+            if check is not None and inside is not UNSET:
+                inside = _within(f".{name}", check, inside)
+                replace = force_setattr if hasattr(value, "__struct_fields__") else object.__setattr__
+                replace(value, attribute, inside)
+            parts.append((f".{name}", inside, classes_there))
+    for step, part, classes_there in parts:
+        _within(step, _visit, part, classes_there)
+
+
+def _within(step: str, check: Callable[..., Any], *given: Any) -> Any:
+    try:
+        return check(*given)
+    except PlacedError as error:
+        raise error.within(step) from None
+
+
+def _has_rules(declared: Any) -> bool:
+    return any(map(_is_rule, _notes(declared)))
+
+
+def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
+    """The metadata of all Annotated in a type. The fields of a class are included only if pydantic reads the class
+    itself.
+
+    `around` are the aliases that contain the type.
+    """
+    while isinstance(declared, NewType) or is_alias(declared):
+        if declared in around:
+            return
+        around = (*around, declared)
+        declared = declared.__supertype__ if isinstance(declared, NewType) else aliased(declared)
+    if get_origin(declared) is Annotated:
+        yield from declared.__metadata__
+        declared = get_args(declared)[0]
+    if sort_of(declared) in ("typed dict", "named tuple"):
+        for field in fields_of(declared):
+            yield from _notes(field.type, around)
+    for part in get_args(declared):
+        yield from _notes(part, around)
+
+
+def _is_rule(note: Any) -> bool:
+    if hasattr(note, "when_used"):  # it affects serialization only
+        return False
+    # pydantic's Field, which may have a description only
+    if hasattr(note, "metadata") and hasattr(note, "annotation"):
+        return bool(note.metadata)
+    made_by = type(note) if not isinstance(note, type) else note
+    return made_by.__module__.partition(".")[0] in _MAKERS or hasattr(note, "__get_pydantic_core_schema__")
+
+
+class _Instance:
+    """Makes pydantic accept objects of a class without looking at them. Their fields are checked separately."""
+
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+
+    def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> Any:
+        from pydantic_core.core_schema import is_instance_schema
+
+        return is_instance_schema(self._cls)
+
+
+def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
+    """Convert a type for pydantic, which does not support Structs or, before Python 3.12, the TypedDict of typing."""
+    while isinstance(declared, NewType):
+        declared = declared.__supertype__
+    if is_alias(declared):
+        return declared
+    cls = get_origin(declared) or declared
+    if sort_of(cls) in ("dataclass", "struct"):
+        return Annotated[Any, _Instance(cls)]
+    if sort_of(cls) != "typed dict":
+        return rebuilt(declared, tuple(_readable(part, around) for part in parts_in(declared)))
+    if declared in around:  # it is recursive
+        return dict[str, Any]
+    from typing_extensions import TypedDict
+
+    fields: dict[str, Any] = {}
+    for field in fields_of(declared):
+        hint = get_args(field.type)[0] if get_origin(field.type) in (Required, NotRequired) else field.type
+        hint = _readable(hint, (*around, declared))
+        fields[field.name] = hint if field.name in cls.__required_keys__ else NotRequired[hint]
+    make: Any = TypedDict  # type checkers want literal fields in a call of TypedDict
+    made = make(cls.__name__, fields)
+    made.__pydantic_config__ = {"arbitrary_types_allowed": True}
+    return made
+
+
+def _own_rules(declared: Any) -> Check | None:
+    """The check for the rules of a type itself, and of the items if it is a collection."""
+    if not _has_rules(declared):
+        return None
+    from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
+    from pydantic_core import SchemaError
+
+    has_own = sort_of(bare(declared)) in ("typed dict", "model")
+    config = None if has_own else ConfigDict(arbitrary_types_allowed=True)
+    try:
+        validate = TypeAdapter(_readable(declared), config=config).validate_python
+    except (PydanticUserError, SchemaError) as error:
+        problem = " ".join(str(error).split())
+        raise TypeError(f"the rules of {declared} cannot be checked: {problem:.300}") from error
+
+    def check(value: Any) -> Any:
+        try:
+            return validate(value)
+        except ValidationError as error:
+            problem = error.errors()[0]
+            steps = "".join(f"[{step!r}]" for step in problem["loc"])
+            raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
+        except TypeError as error:  # pydantic notices only here that a length is checked on a number
+            raise PlacedError(f"a rule of its type cannot be applied: {error}") from None
+
+    return check

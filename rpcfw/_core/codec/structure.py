@@ -1,0 +1,168 @@
+"""Analysing declared types: removing wrappers such as Annotated, and listing the fields of message classes.
+
+Types are checked when a service is declared (see `interface`), so they are valid here.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import decimal
+import enum
+import functools
+import types
+import typing
+import uuid
+from collections.abc import Callable, Container, Iterator
+from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
+
+from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, class_hints, is_alias
+
+SCALARS: dict[Any, tuple[type, ...]] = {
+    type(None): (type(None),),
+    bool: (bool,),
+    int: (int,),
+    float: (float, int),
+    str: (str,),
+    bytes: (bytes, bytearray, memoryview),
+    bytearray: (bytes, bytearray, memoryview),
+    memoryview: (bytes, bytearray, memoryview),
+    datetime.datetime: (datetime.datetime,),
+    datetime.date: (datetime.date,),
+    datetime.time: (datetime.time,),
+    datetime.timedelta: (datetime.timedelta,),
+    decimal.Decimal: (decimal.Decimal,),
+    uuid.UUID: (uuid.UUID,),
+}
+"""The scalar types, and for each the classes whose values msgspec encodes directly."""
+
+LISTS = (*ARRAYS, *SETS)
+"""Collections that are sent as an array."""
+
+T = TypeVar("T")
+Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Field:
+    """A field of a class: its attribute, its name on the wire, and its type."""
+
+    attribute: str
+    name: str
+    type: Any
+
+
+def bare(declared: Any) -> Any:
+    """Remove annotations and qualifiers, and replace aliases and NewTypes by their definitions."""
+    while True:
+        origin = get_origin(declared)
+        if origin is Annotated or origin is Final or origin in QUALIFIERS:
+            declared = get_args(declared)[0]
+        elif isinstance(declared, NewType):
+            declared = declared.__supertype__
+        elif is_alias(declared):
+            declared = aliased(declared)
+        elif isinstance(declared, TypeVar):
+            return Any
+        else:
+            return type(None) if declared is None else declared
+
+
+def sort_of(cls: Any) -> Sort:
+    """The kind of a message class; empty for any other class."""
+    if not isinstance(cls, type):
+        return ""
+    if hasattr(cls, "__struct_fields__"):
+        return "struct"
+    if dataclasses.is_dataclass(cls):
+        return "dataclass"
+    if hasattr(cls, "__pydantic_validator__"):
+        return "model"
+    if typing.is_typeddict(cls):
+        return "typed dict"
+    return "named tuple" if issubclass(cls, tuple) and hasattr(cls, "_fields") else ""
+
+
+def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache a function by the declared type, since an interface uses the same types in many methods."""
+    known = functools.lru_cache(maxsize=4096)(find)
+
+    @functools.wraps(find)
+    def look(declared: Any) -> T:
+        try:
+            hash(declared)
+        except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+            return find(declared)
+        return known(declared)
+
+    return look
+
+
+@remembered
+def fields_of(declared: Any) -> tuple[Field, ...]:
+    """The fields of a message class, with its type variables replaced."""
+    cls: Any = get_origin(declared) or declared
+    if sort_of(cls) == "model":
+        return tuple(Field(name, name, info.annotation) for name, info in cls.model_fields.items())
+    hints = class_hints(cls, get_args(declared), {})
+    match sort_of(cls):
+        case "struct":
+            names = zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
+            return tuple(Field(attribute, name, hints[attribute]) for attribute, name in names)
+        case "dataclass":
+            return tuple(
+                Field(field.name, field.name, hints[field.name]) for field in dataclasses.fields(cls)
+            )
+        case "named tuple":
+            return tuple(Field(name, name, hints.get(name, Any)) for name in cls._fields)
+    return tuple(Field(name, name, hint) for name, hint in hints.items())
+
+
+def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
+    """Yield a type and all types in it, without wrappers and without repetitions.
+
+    Args:
+        declared: the type.
+        inside: the kinds of classes whose fields are included.
+    """
+    seen: list[Any] = []  # a list, because the metadata of an Annotated may not be hashable
+
+    def walk(part: Any) -> Iterator[Any]:
+        if part in seen:
+            return
+        seen.append(part)
+        part = bare(part)
+        target = get_origin(part) or part
+        yield part
+        if sort_of(target):
+            if sort_of(target) in inside:
+                for field in fields_of(part):
+                    yield from walk(field.type)
+        elif target is not Literal:
+            for argument in get_args(part):
+                if argument is not Ellipsis:
+                    yield from walk(argument)
+
+    return walk(declared)
+
+
+def is_union(declared: Any) -> bool:
+    """Whether a type is a union, as ``Union[...]`` or with ``|``."""
+    return get_origin(declared) in (Union, types.UnionType)
+
+
+def is_native(declared: Any) -> bool:
+    """Whether msgpack supports all values of a type: scalars, enums, collections and message classes."""
+    return all(map(_is_native, parts_of(declared)))
+
+
+def _is_native(part: Any) -> bool:
+    target = get_origin(part) or part
+    return (
+        target in _NATIVE
+        or bool(sort_of(target))
+        or (isinstance(target, type) and issubclass(target, enum.Enum))
+    )
+
+
+_NATIVE = (Any, object, Literal, Union, types.UnionType, tuple, *SCALARS, *LISTS, *MAPS)

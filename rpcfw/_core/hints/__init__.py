@@ -1,0 +1,28 @@
+"""Resolves annotations to types, for interfaces, codecs and generated code."""
+
+from rpcfw._core.hints.aliases import aliased, is_alias
+from rpcfw._core.hints.annotations import class_hints, function_hints, namespace_of
+from rpcfw._core.hints.containers import ARRAYS, MAPS, QUALIFIERS, SETS
+from rpcfw._core.hints.deferred import import_deferred
+from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation
+from rpcfw._core.hints.variables import Bindings, class_bindings, parts_of, rebuilt, substitute
+
+__all__ = [
+    "ARRAYS",
+    "MAPS",
+    "QUALIFIERS",
+    "SETS",
+    "Bindings",
+    "Namespace",
+    "UnresolvedAnnotation",
+    "aliased",
+    "class_bindings",
+    "class_hints",
+    "function_hints",
+    "import_deferred",
+    "is_alias",
+    "namespace_of",
+    "parts_of",
+    "rebuilt",
+    "substitute",
+]

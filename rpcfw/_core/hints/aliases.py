@@ -1,0 +1,48 @@
+"""Resolves named type aliases: `type Json = ...`, and the older `TypeAliasType`."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any, get_args, get_origin
+
+from rpcfw._core.hints.deferred import file_of, import_deferred
+from rpcfw._core.hints.scope import Scope, UnresolvedAnnotation
+from rpcfw._core.hints.variables import bind, completed, substitute
+
+
+def is_alias(declared: Any) -> bool:
+    """Whether a type is a named alias, with or without arguments, of typing or of typing_extensions."""
+    return type(get_origin(declared) or declared).__name__ == "TypeAliasType"
+
+
+def aliased(declared: Any) -> Any:
+    """The type that a named alias stands for. Raises UnresolvedAnnotation for an unknown name in it."""
+    alias = get_origin(declared) or declared
+    bindings = bind(alias.__type_params__, get_args(declared))
+    return completed(substitute(_value_of(alias), bindings))
+
+
+@functools.lru_cache(maxsize=4096)
+def _value_of(alias: Any) -> Any:
+    names = vars(sys.modules[alias.__module__])
+    scope = Scope(alias, {**names, alias.__name__: alias}, {})
+    ((_, value),) = scope.resolve({alias.__name__: _written(alias, names)})
+    return value
+
+
+def _written(alias: Any, names: dict[str, Any]) -> Any:
+    """The unresolved value of an alias. Python evaluates a `type` statement now, with the names of its module alone."""
+    while True:
+        try:
+            return alias.__value__
+        except NameError as error:
+            missing = error.name or ""
+            try:
+                names[missing] = import_deferred(alias.__module__, missing)
+            except LookupError:
+                raise UnresolvedAnnotation(
+                    alias.__name__,
+                    f"the alias {alias.__name__} names {missing!r}, which is not known in {file_of(alias.__module__)} "
+                    "when the service is declared; define or import it there",
+                ) from None

@@ -1,0 +1,105 @@
+"""Resolves the annotations of functions and classes to types.
+
+Unlike `typing.get_type_hints`, it sees the locals of a function, binds type variables, finds imports under `if
+TYPE_CHECKING:`, and says which annotation failed. Whether a type can be sent is decided in `interface`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import typing
+import weakref
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from types import FrameType, MappingProxyType
+from typing import Any, Final, get_origin
+
+from rpcfw._core.hints.scope import Namespace, Scope
+from rpcfw._core.hints.variables import Bindings, class_bindings, completed, substitute
+
+NO_NAMES: Final[Namespace] = MappingProxyType({})
+
+
+def namespace_of(frame: FrameType | None) -> Namespace:
+    """The local names at the declaration of a class: those of the class bodies around it and of their function."""
+    names: dict[str, Any] = {}
+    while frame is not None and frame.f_locals is not frame.f_globals:
+        names = {**frame.f_locals, **names}
+        if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+            break
+        frame = frame.f_back
+    return names
+
+
+def function_hints(function: Callable[..., Any], namespace: Namespace, bindings: Bindings) -> dict[str, Any]:
+    """The types of a function's parameters, and of its result under "return".
+
+    Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
+    """
+    inner: Any = inspect.unwrap(function)
+    scope = Scope(inner, inner.__globals__, namespace)
+    return {
+        name: completed(substitute(hint, bindings)) for name, hint in scope.resolve(function.__annotations__)
+    }
+
+
+def class_hints(
+    cls: type, arguments: tuple[Any, ...] = (), namespace: Namespace = NO_NAMES
+) -> dict[str, Any]:
+    """The types of a class's fields, inherited ones first, with the type variables bound to `arguments`.
+
+    If others could not resolve the annotations, the class gets the resolved ones: codecs read them later, when the
+    locals of a function are gone.
+
+    Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
+    """
+    bindings = class_bindings(cls, arguments)
+    hints: dict[str, Any] = {}
+    for definer, written in _definitions(cls):
+        resolved = _resolve_own(definer, written, namespace)
+        own = bindings.get(definer, {})
+        hints |= {name: completed(substitute(hint, own)) for name, hint in resolved.items()}
+        if definer is not cls and typing.is_typeddict(cls) and own:
+            in_own_variables = class_bindings(cls, getattr(cls, "__parameters__", ()))[definer]
+            _keep(cls, {name: substitute(hint, in_own_variables) for name, hint in resolved.items()})
+    return hints
+
+
+def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
+    """The types of the fields that a class itself defines, with unbound type variables."""
+    module = sys.modules.get(definer.__module__)
+    scope = Scope(definer, {**definer.__dict__, **(module.__dict__ if module else {})}, namespace)
+    found = dict(scope.resolve(written))
+    variables = getattr(definer, "__parameters__", ())
+    resolved = {name: completed(hint, variables) for name, hint in found.items()}
+    if resolved != (written if scope.is_wider else found):
+        _keep(definer, resolved)
+    return resolved
+
+
+def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
+    """The classes that define the fields of a class, each with its own annotations."""
+    if not typing.is_typeddict(cls):
+        for definer in reversed(cls.__mro__):
+            yield definer, inspect.get_annotations(definer)
+        return
+    # A TypedDict does not have its bases in its mro, but it has copies of their annotations.
+    inherited: list[Mapping[str, Any]] = []
+    for parent in cls.__dict__.get("__orig_bases__", ()):
+        origin = get_origin(parent) or parent
+        if typing.is_typeddict(origin):
+            yield from _definitions(origin)
+            inherited += [origin.__annotations__, _as_written.get(origin, {})]
+    written = _as_written.get(cls, cls.__annotations__)
+    own = [name for name in written if all(fields.get(name) is not written[name] for fields in inherited)]
+    yield cls, {name: cls.__annotations__[name] for name in own}
+
+
+_as_written: MutableMapping[type, Mapping[str, Any]] = weakref.WeakKeyDictionary()
+"""The original annotations of classes whose annotations were replaced by resolved ones."""
+
+
+def _keep(cls: type, resolved: Mapping[str, Any]) -> None:
+    """Replace annotations of a class by resolved ones."""
+    _as_written.setdefault(cls, cls.__annotations__)
+    cls.__annotations__ = {**cls.__annotations__, **resolved}

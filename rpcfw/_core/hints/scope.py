@@ -1,0 +1,81 @@
+"""Evaluates annotations with the names that are visible at their declaration, and explains unknown ones."""
+
+from __future__ import annotations
+
+import contextlib
+import typing
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rpcfw._core.hints.deferred import file_of, import_deferred
+from rpcfw._core.hints.variables import is_settled
+
+Namespace = Mapping[str, Any]
+"""The locals of the functions around a declaration, which its annotations may use."""
+
+
+class UnresolvedAnnotation(Exception):
+    """An annotation has an unknown name. The message says which one and how to fix it."""
+
+    def __init__(self, name: str, message: str) -> None:
+        super().__init__(message)
+        self.name = name
+
+
+class Scope:
+    """The names that the annotations of a declaration may use. Locals only count for declarations in a function."""
+
+    def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
+        self._module: str = declared.__module__
+        inside = namespace if "<locals>" in getattr(declared, "__qualname__", "") else {}
+        variables = {variable.__name__: variable for variable in getattr(declared, "__type_params__", ())}
+        self._names = {**names, **inside, **variables}
+        self.is_wider = bool(inside)
+        """Whether it has names that are not in the module, so that other libraries do not find them."""
+
+    def resolve(self, annotations: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        """Resolve annotations; gives each name with its type. Raises UnresolvedAnnotation."""
+        for name, annotation in annotations.items():
+            try:
+                yield name, self._evaluate(annotation)
+            except NameError as error:
+                raise UnresolvedAnnotation(
+                    name,
+                    f"the annotation {_shown(annotation)} names {error.name!r}, which is not known in "
+                    f"{file_of(self._module)} when the service is declared; define or import it there",
+                ) from None
+            except ImportError as error:
+                raise UnresolvedAnnotation(
+                    name,
+                    f"the annotation {_shown(annotation)} names {error.name!r}, which {file_of(self._module)} imports "
+                    f"under `if TYPE_CHECKING:`, and that import fails when the service is declared: {error}; declare "
+                    "the service in a module that imports both files",
+                ) from error
+            except Exception as error:
+                message = f"the annotation {_shown(annotation)} is not a valid type: {error}; write a type"
+                raise UnresolvedAnnotation(name, message) from error
+
+    def _evaluate(self, annotation: Any) -> Any:
+        with contextlib.suppress(Exception):  # get_type_hints below has the better error
+            found = eval(annotation, self._names) if isinstance(annotation, str) else annotation
+            if is_settled(found):
+                return found
+        holder = type("Annotations", (), {"__annotations__": {"it": annotation}})
+        while True:
+            try:
+                names = self._names
+                return typing.get_type_hints(holder, names, dict(names), include_extras=True)["it"]
+            except NameError as error:
+                missing = error.name or ""
+                try:
+                    self._names[missing] = import_deferred(self._module, missing)
+                except LookupError:
+                    raise error from None
+                self.is_wider = True
+
+
+def _shown(annotation: Any) -> str:
+    text: str = (
+        annotation if isinstance(annotation, str) else getattr(annotation, "__forward_arg__", str(annotation))
+    )
+    return "`" + text.strip("'\"") + "`"

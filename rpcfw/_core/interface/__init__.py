@@ -1,0 +1,49 @@
+"""Interfaces: a typed Python class read into the description from which everything else is made."""
+
+from rpcfw._core.interface.declare import (
+    idempotent,
+    local,
+    method,
+    names_of_extensions,
+    service,
+    spec_of,
+    specs_of,
+)
+from rpcfw._core.interface.decorated import blocking_of, is_async, mark_blocking
+from rpcfw._core.interface.fit import misfit
+from rpcfw._core.interface.implementation import implemented_spec, offload_of
+from rpcfw._core.interface.markers import Marker, check_handled
+from rpcfw._core.interface.schema import schema_of, service_schema
+from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec, Offload, Parameter, ServiceSpec
+from rpcfw._core.interface.versions.compatibility import Change, compare, compare_all
+
+__all__ = [
+    "REQUIRED",
+    "CallKind",
+    "Change",
+    "Marker",
+    "MethodSpec",
+    "Offload",
+    "Parameter",
+    "Schema",
+    "ServiceSpec",
+    "blocking_of",
+    "check_handled",
+    "compare",
+    "compare_all",
+    "idempotent",
+    "implemented_spec",
+    "is_async",
+    "local",
+    "mark_blocking",
+    "method",
+    "misfit",
+    "names_of_extensions",
+    "offload_of",
+    "schema_of",
+    "service",
+    "service_schema",
+    "spec_of",
+    "specs_of",
+]

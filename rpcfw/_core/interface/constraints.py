@@ -1,0 +1,128 @@
+"""Constraints on values (`le=100`, `pattern`, `tz`): reading them from annotations, and comparing two versions.
+
+They come from the metadata of `Annotated`: `msgspec.Meta`, annotated_types, pydantic's `Field`. All of these use the
+same attribute names, so none of the libraries is imported. The codecs enforce the constraints.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from rpcfw._core.interface.defaults import NotPlain, plain
+from rpcfw._core.interface.libraries import if_loaded
+from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit
+
+_BOUNDS: Final = ("gt", "ge", "lt", "le")
+_LENGTHS: Final = ("min_length", "max_length")
+_ORDERED: Final = ("int", "float", "decimal", "datetime", "date", "time", "timedelta")
+_SIZED: Final = ("str", "bytes", "array", "set", "map")
+_HELD_BY: Final[Mapping[str, tuple[str, ...]]] = {
+    **dict.fromkeys(_BOUNDS, _ORDERED),
+    "multiple_of": ("int", "float", "decimal"),
+    **dict.fromkeys(_LENGTHS, _SIZED),
+    "pattern": ("str",),
+    "tz": ("datetime", "time"),
+}
+"""The kinds of types to which each constraint applies."""
+_BESIDE: Final[Mapping[str, tuple[str, ...]]] = {"gt": ("ge",), "ge": ("gt",), "lt": ("le",), "le": ("lt",)}
+"""Pairs of bounds that limit the same side."""
+
+
+def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:
+    """The constraints in the metadata of a type, by name, as plain data."""
+    found: dict[str, Any] = {}
+    for item in metadata:
+        inner = getattr(item, "metadata", None)  # pydantic's FieldInfo has a list of metadata
+        if isinstance(inner, list):
+            found |= constraints_in(inner)
+        # its tz is None for a time without an offset
+        elif isinstance(item, if_loaded("annotated_types", "Timezone")):
+            found["tz"] = item.tz is not None
+        elif not isinstance(item, type | re.Pattern):
+            found |= dict(_constraints_of(item))
+    return found
+
+
+def _constraints_of(item: Any) -> Iterator[tuple[str, Any]]:
+    for name in _HELD_BY:
+        value = getattr(item, name, None)
+        if isinstance(value, re.Pattern):
+            value = value.pattern
+        if value is None or (name == "min_length" and value == 0):
+            continue
+        try:
+            yield name, plain(value)
+        except NotPlain:
+            continue
+
+
+def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any]:
+    """Add constraints to a type. In a union, only members of a suitable kind get them."""
+    if schema["kind"] == "union":
+        return {**schema, "members": [constrained(member, constraints) for member in schema["members"]]}
+    held = {name: value for name, value in constraints.items() if schema["kind"] in _HELD_BY[name]}
+    return {**schema, "constraints": {**schema.get("constraints", {}), **held}} if held else dict(schema)
+
+
+def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
+    """The difference between the constraints of two types that are otherwise the same."""
+    before, after = _comparable(old), _comparable(new)
+    if before == after:
+        return None
+    was, now = (_told(version.get("constraints", {})) for version in (old, new))
+    tightened, loosened = _unmet(after, before), _unmet(before, after)
+    text = f"the constraint was {was} and is now {now}"
+    if tightened:
+        text += ": the new version refuses values that the old one may send; tighten it once no old side sends them"
+    elif loosened:
+        text += (
+            ": the old version refuses values that the new one may send; send those once all sides are new"
+        )
+    told = "{{reader}} takes only {}, and {{writer}} may send others"
+    return Drift(
+        path,
+        "constraint changed",
+        text,
+        Effect(Fit.SOME, told.format(now)) if tightened else FINE,
+        Effect(Fit.SOME, told.format(was)) if loosened else FINE,
+    )
+
+
+def _comparable(schema: Schema) -> dict[str, Any]:
+    """The constraints of a type. For an int, exclusive bounds are converted to inclusive ones."""
+    constraints = dict(schema.get("constraints", {}))
+    if schema["kind"] == "int":
+        for bound, inclusive, step in (("gt", "ge", 1), ("lt", "le", -1)):
+            if isinstance(constraints.get(bound), int):
+                constraints[inclusive] = constraints.pop(bound) + step
+    return constraints
+
+
+def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
+    """Whether values that satisfy `given` may violate one of `wanted`."""
+    return any(not _is_met(name, value, given) for name, value in wanted.items())
+
+
+def _is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:
+    if name in ("pattern", "tz"):
+        return bool(given.get(name) == value)
+    if name == "multiple_of":
+        step = given.get(name)
+        return step == value or (isinstance(step, int) and isinstance(value, int) and step % value == 0)
+    lower = name in ("gt", "ge", "min_length")
+    for other in (name, *_BESIDE.get(name, ())):
+        bound = given.get(other)
+        if bound == value and (name == other or name in ("ge", "le")):
+            return True
+        if isinstance(bound, int | float) and isinstance(value, int | float) and bound != value:
+            is_beyond = bound > value
+            if is_beyond == lower:
+                return True
+    return False
+
+
+def _told(constraints: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name}={value!r}" for name, value in constraints.items()) or "none"

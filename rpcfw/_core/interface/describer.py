@@ -1,0 +1,288 @@
+"""Describing types: converts each declared type to its schema, and refuses types that cannot be serialized.
+
+The fields of classes are found in `shape`, and union members are told apart in `unions`. No codec library is imported,
+but exactly those types are accepted that the codecs support.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import types
+import typing
+from collections.abc import Sequence
+from typing import Any, get_args, get_origin
+
+from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotation, aliased, is_alias
+from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
+from rpcfw._core.interface.constraints import constrained, constraints_in
+from rpcfw._core.interface.defaults import NotPlain, fits, plain
+from rpcfw._core.interface.kinds import KEYS, scalar_kind, without_annotations
+from rpcfw._core.interface.pydantic_types import kind_in_model, rules_in_model
+from rpcfw._core.interface.refusals import fix_for, full_label, label
+from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.shape import Shape, UnfitMessage, shape_of
+from rpcfw._core.interface.spec import REQUIRED
+from rpcfw._core.interface.unions import settle
+from rpcfw.errors import InterfaceError
+
+_MOST_OPEN = 20
+"""How deeply a generic type may be nested in itself. With different arguments each time, it would never end."""
+
+
+class Describer:
+    """Describes types and collects the definitions that they share.
+
+    A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive. Call
+    `finish` after the last `describe`: union members can be checked only when all classes are known.
+    """
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.definitions: dict[str, Schema] = {}
+        self._namespace = namespace
+        self._owners: dict[str, tuple[type, tuple[Any, ...]]] = {}
+        self._engines: dict[str, str] = {}
+        self._unions: list[tuple[str, dict[str, Any]]] = []
+        self._defaults: list[tuple[str, Any, Schema]] = []
+        self._known: dict[Any, Schema] = {}
+        self._expanding: list[Any] = []
+        self._around: list[Any] = []
+        self._open: list[Any] = []
+        self._in_model = False
+
+    def finish(self) -> dict[str, Schema]:
+        """Check all unions and defaults, and return the definitions. Raises InterfaceError."""
+        for path, union in self._unions:
+            problem = settle(union, self.definitions, self._engines)
+            if problem:
+                raise InterfaceError(f"{_at(path)}{problem}")
+        for path, default, schema in self._defaults:
+            if not fits(default, schema, self.definitions):
+                fix = "write `| None` after the type" if default is None else "change one of the two"
+                raise InterfaceError(
+                    f"{_at(path)}the default {default!r} does not fit the declared type; {fix}"
+                )
+        self._unions.clear()
+        self._defaults.clear()
+        return self.definitions
+
+    def describe(self, declared: Any, path: str = "") -> Schema:
+        """The schema of one type. Do not modify it. Raises InterfaceError naming the unsuitable part by its path."""
+        if self._expanding or self._around or self._in_model:
+            return self._describe(declared, path)
+        try:
+            known = self._known.get(declared)
+        except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+            return self._describe(declared, path)
+        if known is None:
+            known = self._known[declared] = self._describe(declared, path)
+        return known
+
+    def _describe(self, declared: Any, path: str) -> Schema:
+        declared, metadata = without_annotations(declared)
+        if constraints := constraints_in(metadata):
+            return self._constrained(declared, constraints, path)
+        if kind := scalar_kind(declared):
+            return {"kind": kind}
+        origin, arguments = get_origin(declared), get_args(declared)
+        if is_alias(declared):
+            return self._alias(declared, path)
+        if origin is typing.Literal:
+            return self._join(describe_literal(arguments, _at(path)), path)
+        if origin in (typing.Union, types.UnionType):
+            return self._union(arguments, path)
+        target = origin or declared
+        if not isinstance(target, type):
+            raise self._refusal(declared, path)
+        if target is tuple:
+            return self._tuple(origin, arguments, path)
+        if target in ARRAYS:
+            return {"kind": "array", "items": self._part(arguments, 0, path)}
+        if target in SETS:
+            return self._set(arguments, path)
+        if target in MAPS:
+            return self._map(arguments, path)
+        if issubclass(target, enum.Enum):
+            return describe_enum(target, _at(path))
+        if self._in_model and (kind := kind_in_model(target)):
+            return constrained({"kind": kind}, rules_in_model(target))
+        return self._class(target, arguments, declared, path)
+
+    def expect_default(self, default: Any, schema: Schema) -> None:
+        """Have `finish` check that a default fits a type that was described before."""
+        self._defaults.append(("", default, schema))
+
+    def describe_error(self, error: type[Exception]) -> Schema:
+        """The schema of a declared error: its fields, or the arguments that it was raised with."""
+        if dataclasses.is_dataclass(error):
+            return self.describe(error)
+        return {"kind": "array", "items": {"kind": "any"}}
+
+    def _constrained(self, declared: Any, constraints: Schema, path: str) -> Schema:
+        described = constrained(self.describe(declared, path), constraints)
+        if described["kind"] == "union":
+            self._unions.append((path, described))
+        return described
+
+    def _inside(self, declared: Any, path: str) -> Schema:
+        """Describe the items of a collection. An alias may be recursive here."""
+        outside = self._expanding, self._around
+        self._expanding, self._around = [], [*self._around, *self._expanding]
+        described = self.describe(declared, path)
+        self._expanding, self._around = outside
+        return described
+
+    def _part(self, arguments: tuple[Any, ...], index: int, path: str) -> Schema:
+        return self._inside(arguments[index], f"{path}[]" if path else "") if arguments else {"kind": "any"}
+
+    def _tuple(self, origin: Any, arguments: tuple[Any, ...], path: str) -> Schema:
+        if origin is None or arguments[-1:] == (Ellipsis,):
+            return {"kind": "array", "items": self._part(arguments, 0, path)}
+        items = [self._inside(item, f"{path}[{place}]") for place, item in enumerate(arguments)]
+        return {"kind": "tuple", "items": items}
+
+    def _set(self, arguments: tuple[Any, ...], path: str) -> Schema:
+        if arguments and getattr(get_origin(arguments[0]) or arguments[0], "__hash__", None) is None:
+            raise InterfaceError(
+                f"{_at(path)}set[{label(arguments[0])}] cannot be made: {label(arguments[0])} is not hashable; "
+                "use list, or make the class frozen"
+            )
+        return {"kind": "set", "items": self._part(arguments, 0, path)}
+
+    def _map(self, arguments: tuple[Any, ...], path: str) -> Schema:
+        inner = f"{path}{{}}" if path else ""
+        keys, values = (self._inside(argument, inner) for argument in arguments or (Any, Any))
+        if keys["kind"] not in KEYS:
+            raise InterfaceError(
+                f"{_at(path)}{label(arguments[0])} cannot be the key of a dict, which is "
+                "a single value such as str or int; use a list of pairs"
+            )
+        return {"kind": "map", "keys": keys, "values": values}
+
+    def _union(self, arguments: tuple[Any, ...], path: str) -> Schema:
+        members = [self.describe(argument, path) for argument in arguments]
+        if object in arguments:
+            raise InterfaceError(f"{_at(path)}a union with object accepts any value; write Any instead")
+        return self._join(members, path)
+
+    def _join(self, members: Sequence[Schema], path: str) -> Schema:
+        parts: list[Schema] = [part for member in members for part in member.get("members", [member])]
+        for part in parts:
+            if part["kind"] == "any":
+                return part
+        nulls = [part for part in parts if part["kind"] == "null"]
+        flat = with_one_literal([*(part for part in parts if part["kind"] != "null"), *nulls[:1]])
+        if len(flat) == 1:
+            return flat[0]
+        union: dict[str, Any] = {"kind": "union", "members": flat}
+        self._unions.append((path, union))
+        return union
+
+    def _alias(self, declared: Any, path: str) -> Schema:
+        try:
+            value = aliased(declared)
+        except UnresolvedAnnotation as error:
+            raise InterfaceError(f"{_at(path)}{error}") from None
+        return self._expand(declared, value, path)
+
+    def _expand(self, declared: Any, value: Any, path: str) -> Schema:
+        """Describe a type that stands for another one, such as an alias. It has no definition to which it could refer
+        back.
+
+        If it contains itself in a collection, its schema allows any value there. The codecs check those values too.
+        """
+        if declared in self._around:
+            return {"kind": "any"}
+        if declared in self._expanding:
+            raise InterfaceError(
+                f"{_at(path)}{label(declared)} is defined as itself; write what it contains, as in "
+                f"`list[{label(declared)}]`"
+            )
+        self._enter(declared)
+        self._expanding.append(declared)
+        described = self.describe(value, path)
+        self._expanding.pop()
+        self._open.pop()
+        return described
+
+    def _enter(self, declared: Any) -> None:
+        """Record that the description of a type has started, to notice when it contains itself."""
+        origin = get_origin(declared) or declared
+        self._open.append(origin)
+        if self._open.count(origin) > _MOST_OPEN:
+            raise InterfaceError(
+                f"{label(origin)} contains itself with other arguments each time, and so never ends; use the "
+                f"same arguments inside"
+            )
+
+    def _class(self, cls: type, arguments: tuple[Any, ...], declared: Any, path: str) -> Schema:
+        name = self._name(cls, arguments)
+        if name in self.definitions:
+            return {"kind": "ref", "name": name}
+        root = path or label(declared)
+        try:
+            shape = shape_of(cls, arguments, self._namespace)
+        except UnfitMessage as error:
+            raise InterfaceError(f"{_at(path)}{label(declared)} cannot be serialized: {error}") from None
+        except UnresolvedAnnotation as error:
+            raise InterfaceError(f"{root}.{error.name}: {error}") from None
+        if shape is None:
+            raise self._refusal(declared, path)
+        if shape.is_wrapper:
+            return self._expand(declared, shape.fields[0].type, path)
+        self._owners[name] = (cls, arguments)
+        self._enter(declared)
+        self._define(name, shape, declared, root)
+        self._open.pop()
+        return {"kind": "ref", "name": name}
+
+    def _define(self, name: str, shape: Shape, declared: Any, root: str) -> None:
+        fields: list[Schema] = []
+        definition: dict[str, Any] = {"kind": "object", "name": label(declared), "layout": shape.layout}
+        definition["fields"] = fields
+        if shape.tag is not None:
+            definition["tag"] = {"field": shape.tag[0], "value": shape.tag[1]}
+        if shape.closed:
+            definition["closed"] = True
+        self._engines[name] = shape.engine
+        self.definitions[name] = definition  # before its fields are described, as they may refer to it
+        outside = self._expanding, self._around, self._in_model
+        self._expanding, self._around, self._in_model = [], [], shape.engine == "pydantic"
+        for field in shape.fields:
+            described = self.describe(field.type, f"{root}.{field.name}")
+            schema: Schema = {"name": field.name, "type": described, **describe_default(field.default)}
+            fields.append({**schema, "may_be_absent": True} if field.may_be_absent else schema)
+            if not (self._in_model and kind_in_model(type(field.default))):
+                self._defaults.append((f"{root}.{field.name}", field.default, described))
+        self._expanding, self._around, self._in_model = outside
+
+    def _name(self, cls: type, arguments: tuple[Any, ...]) -> str:
+        """The qualified name of a class.
+
+        Further classes of the same name get a number, in the order of their appearance.
+        """
+        qualified = f"{cls.__module__}.{cls.__qualname__}"
+        if arguments:
+            qualified += f"[{', '.join(label(argument) for argument in arguments)}]"
+        name, count = qualified, 1
+        while self._owners.get(name, (cls, arguments)) != (cls, arguments):
+            count += 1
+            name = f"{qualified}#{count}"
+        return name
+
+    def _refusal(self, declared: Any, path: str) -> InterfaceError:
+        return InterfaceError(f"{_at(path)}{full_label(declared)} cannot be serialized; {fix_for(declared)}")
+
+
+def describe_default(default: Any) -> Schema:
+    """Whether a field is required and, if not, its default where plain data can express that."""
+    if default is REQUIRED:
+        return {"required": True}
+    try:
+        return {"required": False, "default": plain(default)}
+    except NotPlain:
+        return {"required": False}
+
+
+def _at(path: str) -> str:
+    return f"{path}: " if path else ""

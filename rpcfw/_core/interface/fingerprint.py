@@ -1,0 +1,184 @@
+"""Fingerprints of methods: equal on both sides of a connection exactly if the wire format of the method is the same.
+
+What the wire does not show is left out: names of classes, the order of fields that are sent by name, docs, constraints,
+values of defaults, and options that concern one side only. But it does count which fields share a class.
+
+Fields that are sent by position have a second fingerprint, of their names. The wire does not show these either, but a
+changed name means that a value is understood differently.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from rpcfw._core.interface.schema_types import Schema
+
+_MAX_FRAGMENTS: Final = 4
+"""Of one class. Most classes are always reached in the same order."""
+
+
+class _Seen(NamedTuple):
+    """A placeholder in the JSON for the number of a class that was written before."""
+
+    name: str
+
+
+_Parts = list[str | _Seen]
+
+
+class Fingerprint(NamedTuple):
+    """16 hex digits for the wire format, and 16 for the names of fields that are sent by position (empty if there are
+    none).
+    """
+
+    whole: str
+    places: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Fragment:
+    """The JSON of a class, which can be used again if the same classes were written before it.
+
+    Attributes:
+        parts: the JSON.
+        first_met: the classes that are first written here, in their order.
+        known: the classes that were written before.
+    """
+
+    parts: tuple[str | _Seen, ...]
+    first_met: tuple[str, ...]
+    known: frozenset[str]
+
+
+class Fingerprints:
+    """Fingerprints of the methods of one service, which share their definitions.
+
+    The hashed JSON contains no class names. A class is written in full where a method first uses it, and by a number
+    afterwards. The types that a method names directly are cached for all methods, since large interfaces often use one
+    union in all of them.
+    """
+
+    def __init__(self, definitions: Mapping[str, Schema]) -> None:
+        self._definitions = definitions
+        self._fragments: dict[str | int, list[_Fragment]] = {}
+
+    def of(self, method: Schema) -> Fingerprint:
+        """The fingerprints of a method, given its schema."""
+        seen: dict[str, int] = {}
+        parameters = [
+            # The name of the client's stream is not sent, only its items.
+            self._type(parameter["type"], seen) if parameter.get("stream") else self._named(parameter, seen)
+            for parameter in sorted(method["parameters"], key=_name)
+        ]
+        result = self._type(method["result"], seen)
+        raises: list[_Parts] = [
+            ['{"name": ', json.dumps(error["name"]), ', "type": ', *self._type(error["type"], seen), "}"]
+            for error in sorted(method["raises"], key=_name)
+        ]
+        head = {key: method[key] for key in ("kind", "name", "oneway")}
+        parts = [
+            json.dumps(head)[:-1],
+            ', "parameters": ',
+            *_list(parameters),
+            ', "raises": ',
+            *_list(raises),
+        ]
+        parts += [', "result": ', *result, "}"]
+        text = "".join([part if isinstance(part, str) else str(seen[part.name]) for part in parts])
+        classes = (self._definitions[name] for name in seen)
+        names = [[field["name"] for field in cls["fields"]] for cls in classes if cls["layout"] == "array"]
+        return Fingerprint(_digest(text), _digest(json.dumps(names)) if names else "")
+
+    def _type(self, schema: Schema, seen: dict[str, int], *, in_class: bool = False) -> _Parts:
+        kind = schema["kind"]
+        if kind == "ref":
+            name = schema["name"]
+            if name in seen:
+                return ['{"seen": ', _Seen(name), "}"]
+            return (
+                self._class(name, seen)
+                if in_class
+                else self._shared(name, lambda: self._class(name, seen), seen)
+            )
+        if kind == "union" and not in_class:  # often the same union in many methods
+            return self._shared(id(schema), lambda: self._type(schema, seen, in_class=True), seen)
+        if kind in ("union", "tuple"):
+            members = schema["members" if kind == "union" else "items"]
+            listed = _list(self._type(member, seen, in_class=in_class) for member in members)
+            return [f'{{"{kind}": ', *listed, "}"]
+        if kind == "map":
+            pair = _list(self._type(schema[part], seen, in_class=in_class) for part in ("keys", "values"))
+            return ['{"map": ', *pair, "}"]
+        if kind in ("array", "set"):
+            return [f'{{"{kind}": ', *self._type(schema["items"], seen, in_class=in_class), "}"]
+        if kind == "enum":
+            return [json.dumps({"flags" if schema.get("flags") else "enum": schema["values"]})]
+        return [f'"{kind}"']
+
+    def _shared(self, key: str | int, write: Callable[[], _Parts], seen: dict[str, int]) -> _Parts:
+        fragments = self._fragments.setdefault(key, [])
+        for fragment in fragments:
+            if seen.keys() >= fragment.known and seen.keys().isdisjoint(fragment.first_met):
+                for inner in fragment.first_met:
+                    seen[inner] = len(seen)
+                return [*fragment.parts]
+        first = len(seen)
+        parts = _joined(write())
+        if len(fragments) < _MAX_FRAGMENTS:
+            known = {part.name for part in parts if isinstance(part, _Seen) and seen[part.name] < first}
+            fragments.append(_Fragment(tuple(parts), tuple(seen)[first:], frozenset(known)))
+        return parts
+
+    def _class(self, name: str, seen: dict[str, int]) -> _Parts:
+        seen[name] = len(seen)
+        definition = self._definitions[name]
+        closed = f'"closed": {json.dumps(bool(definition.get("closed", False)))}'
+        tag = f', "tag": {json.dumps(definition.get("tag"), sort_keys=True)}}}'
+        if definition["layout"] == "map":
+            fields = sorted(definition["fields"], key=_name)
+            listed = _list(self._named(field, seen, in_class=True) for field in fields)
+            return ["{", closed, ', "map": ', *listed, tag]
+        listed = _list(
+            ["[", *self._type(field["type"], seen, in_class=True), f", {json.dumps(field['required'])}]"]
+            for field in definition["fields"]
+        )
+        return ['{"array": ', *listed, ", ", closed, tag]
+
+    def _named(self, named: Schema, seen: dict[str, int], *, in_class: bool = False) -> _Parts:
+        head = f'{{"name": {json.dumps(named["name"])}, "required": {json.dumps(named["required"])}, "type": '
+        return [head, *self._type(named["type"], seen, in_class=in_class), "}"]
+
+
+def _list(items: Iterable[_Parts]) -> _Parts:
+    parts: _Parts = ["["]
+    for item in items:
+        if len(parts) > 1:
+            parts.append(", ")
+        parts += item
+    parts.append("]")
+    return parts
+
+
+def _joined(parts: _Parts) -> _Parts:
+    """Join adjacent texts."""
+    joined: _Parts = []
+    texts: list[str] = []
+    for part in parts:
+        if isinstance(part, str):
+            texts.append(part)
+        else:
+            joined += ["".join(texts), part]
+            texts.clear()
+    return [*joined, "".join(texts)]
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _name(named: Schema) -> str:
+    return str(named["name"])

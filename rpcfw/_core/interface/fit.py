@@ -1,0 +1,88 @@
+"""Checking that a function can take the arguments of the method that it implements.
+
+Servers pass arguments by position, in the order of the interface, or by name if the interface has them keyword-only. So
+an implementation may rename positional parameters, unless the names suggest another order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable
+from types import FunctionType, MethodType
+from typing import Any
+
+from rpcfw._core.interface.spec import REQUIRED, MethodSpec
+
+
+def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
+    """Why a bound function cannot take the arguments of a method, and what to write instead; empty if it can."""
+    if _has_same_names(function, method):
+        return ""
+    try:
+        shown = inspect.signature(function, follow_wrapped=False)
+        decorated = inspect.signature(function)
+    except (TypeError, ValueError):  # some functions in C have no signature
+        return ""
+    try:
+        problem = _misplaced(shown, method)
+    except TypeError as error:
+        problem = str(error)
+    if not problem:
+        # A decorator may add arguments or remove some, so the function behind it need not fit.
+        with contextlib.suppress(TypeError):
+            problem, shown = _misplaced(decorated, method), decorated
+    if not problem:
+        return ""
+    declared = _names(_signature_of(method))
+    return (
+        f"{_names(shown)} does not take the arguments of {method.service}.{method.attribute}{declared}: {problem}; "
+        f"write {method.attribute}{declared}"
+    )
+
+
+def _has_same_names(function: Callable[..., Any], method: MethodSpec) -> bool:
+    """Whether it is a method as the interface writes it. Most are, and to see that takes no signature."""
+    written = getattr(function, "__func__", None)
+    if type(function) is not MethodType or type(written) is not FunctionType:
+        return False
+    if "__wrapped__" in written.__dict__ or "__signature__" in written.__dict__:
+        return False
+    code = written.__code__
+    if code.co_kwonlyargcount or any(parameter.keyword_only for parameter in method.parameters):
+        return False
+    return code.co_varnames[1 : code.co_argcount] == tuple(parameter.name for parameter in method.parameters)
+
+
+def _misplaced(signature: inspect.Signature, method: MethodSpec) -> str:
+    """The first argument that would be passed as another one. Raises TypeError if they cannot be passed at all."""
+    names = [parameter.name for parameter in method.parameters]
+    by_name = {parameter.name: parameter.name for parameter in method.parameters if parameter.keyword_only}
+    bound = signature.bind(*names[: len(names) - len(by_name)], **by_name)
+    for taken, given in bound.arguments.items():
+        is_one = isinstance(given, str)  # False for values collected by *args or **kwargs
+        if is_one and taken != given and (taken in names or given in signature.parameters):
+            return f"{given!r} would arrive as {taken!r}"
+    return ""
+
+
+def _signature_of(method: MethodSpec) -> inspect.Signature:
+    return inspect.Signature(
+        [
+            inspect.Parameter(
+                parameter.name,
+                inspect.Parameter.KEYWORD_ONLY
+                if parameter.keyword_only
+                else inspect.Parameter.POSITIONAL_OR_KEYWORD,
+                default=inspect.Parameter.empty if parameter.default is REQUIRED else parameter.default,
+            )
+            for parameter in method.parameters
+        ]
+    )
+
+
+def _names(signature: inspect.Signature) -> str:
+    """The parameters as in a method, without annotations."""
+    plain = [parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values()]
+    bare = str(signature.replace(parameters=plain, return_annotation=signature.empty))
+    return f"(self, {bare[1:]}" if plain else "(self)"

@@ -1,0 +1,86 @@
+"""What an implementation adds to its interface: markers, and where its methods run."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+from typing import Any
+
+from rpcfw._core.interface.decorated import blocking_of, is_async
+from rpcfw._core.interface.markers import Marker, check_assigned, markers_of, schema_of_markers
+from rpcfw._core.interface.options import options_of
+from rpcfw._core.interface.signature import default_offload
+from rpcfw._core.interface.spec import MethodSpec, Offload, ServiceSpec
+
+
+def offload_of(method: MethodSpec, implementation: Any) -> Offload:
+    """Where a method of an implementation runs. Its own ``@method(offload=...)`` counts first, then the interface's.
+
+    If neither is set, a plain ``def`` that returns no stream runs in a thread, as it may block.
+    """
+    function = _written(implementation, method.attribute)
+    blocking = blocking_of(function)
+    if blocking is not None:
+        return blocking[1]
+    own = options_of(function)
+    if own is not None and own.offload is not None:
+        return own.offload
+    if is_async(function):
+        return "none"
+    return method.offload if method.offload != "none" else default_offload(function, method.kind)
+
+
+def _written(implementation: Any, attribute: str) -> Any:
+    """A method as it is stored in the class, or in the object if that has one of its own.
+
+    The class is checked first, because reading an object's `__dict__` makes attribute access slower from then on.
+    """
+    function = inspect.getattr_static(type(implementation), attribute, None)
+    if function is not None and getattr(getattr(implementation, attribute), "__func__", None) is function:
+        return function
+    return inspect.getattr_static(implementation, attribute, None)
+
+
+def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
+    """The description of a service with the markers that the implementing class adds.
+
+    Raises InterfaceError if a marker would be lost.
+    """
+    cls: Any = type(implementation)
+    implemented = _remembered(spec, cls)
+    for name, method in implemented.methods.items():
+        if method.markers != _markers(spec, spec.methods[name], cls):  # the class was changed, as by a mock
+            implemented = _implemented(spec, cls)
+            break
+    for method in implemented.methods.values():
+        function = _written(implementation, method.attribute) or getattr(
+            implementation, method.attribute, None
+        )
+        check_assigned(implementation, method.attribute, function, method.markers)
+    return implemented
+
+
+def _implemented(spec: ServiceSpec, implementation: type) -> ServiceSpec:
+    methods = dict(spec.methods)
+    for name, method in spec.methods.items():
+        markers = _markers(spec, method, implementation)
+        if markers != method.markers:
+            schema = {key: value for key, value in method.schema.items() if key != "markers"}
+            schema |= schema_of_markers(markers)
+            methods[name] = dataclasses.replace(method, markers=markers, schema=schema)
+    if methods == spec.methods:
+        return spec
+    schemas = {name: method.schema for name, method in methods.items()}
+    return dataclasses.replace(spec, methods=methods, schema={**spec.schema, "methods": schemas})
+
+
+_remembered = functools.lru_cache(maxsize=1024)(_implemented)
+"""Servers of one class share their methods' specs, and with these their codecs."""
+
+
+def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
+    """The markers of a method. Those that the interface declared stay if its function has been replaced since."""
+    is_replaced = markers_of(method.attribute, spec.interface) != method.markers
+    replaced = method.markers if is_replaced else ()
+    return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)

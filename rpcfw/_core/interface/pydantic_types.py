@@ -1,0 +1,37 @@
+"""Types that are allowed in pydantic models only, because pydantic reads and writes them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rpcfw._core.interface.refusals import TEXT_LIKE
+
+_KINDS = {
+    "EmailStr": "str",
+    "NameEmail": "str",
+    "_BaseUrl": "str",
+    "_BaseMultiHostUrl": "str",
+    "_SecretBase": "str",
+    "ByteSize": "int",
+    "AwareDatetime": "datetime",
+    "NaiveDatetime": "datetime",
+    "PastDatetime": "datetime",
+    "FutureDatetime": "datetime",
+    "PastDate": "date",
+    "FutureDate": "date",
+}
+_HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
+
+
+def kind_in_model(declared: type) -> str | None:
+    """The kind of value that a type is sent as within a model; None if it is no such type."""
+    if issubclass(declared, TEXT_LIKE):
+        return "str"
+    names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
+    return next((_KINDS[name] for name in names if name in _KINDS), None)
+
+
+def rules_in_model(declared: type) -> dict[str, Any]:
+    """The constraints that such a type implies."""
+    has_offset = _HAS_OFFSET.get(declared.__name__)
+    return {} if has_offset is None else {"tz": has_offset}

@@ -1,0 +1,103 @@
+"""Schema files: written by `rpcfw describe --schema` and `rpcfw gen --schema`, and read by `rpcfw check`.
+
+Files are kept over releases, so they contain the number of their format. Members that older versions did not write get
+a default here. Whatever only a newer version can have written is refused with a clear error. To add a member that older
+versions may ignore, add a default here; if they may not ignore it, increase the number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, Final
+
+from rpcfw._core.interface.kinds import KINDS
+from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.spec import CallKind
+from rpcfw._core.text.text_input import TextError, json_of, text_of
+
+FORMAT: Final = 1
+"""The format that is written. Files without a number have format 0."""
+_OF_A_SERVICE: Final = MappingProxyType({"version": "1.0", "doc": "", "definitions": MappingProxyType({})})
+_OF_A_METHOD: Final = MappingProxyType(
+    {"doc": "", "raises": (), "timeout_s": None, "idempotent": False, "oneway": False}
+)
+"""The defaults for missing members."""
+_CALLS: Final = frozenset(kind.value for kind in CallKind)
+
+
+class SchemaFileError(ValueError):
+    """A file contains no schemas, or none that this version can read. The message says why, and how to fix it."""
+
+
+def document_of(schemas: Iterable[Schema]) -> Schema:
+    """The content of a schema file."""
+    return {"format": FORMAT, "services": [*schemas]}
+
+
+def read_schemas(data: bytes) -> list[Schema]:
+    """Read the schemas of services, sorted by name, from a file of any version. Raises SchemaFileError."""
+    try:
+        document = json_of(text_of(data))
+    except TextError as error:
+        raise SchemaFileError(f"not JSON ({error}); write it by `rpcfw gen MODULE --schema`") from None
+    written = document.get("format", 0) if isinstance(document, dict) else 0
+    if not isinstance(written, int) or written > FORMAT:
+        raise SchemaFileError(
+            f"written by a newer rpcfw: its format is {written!r}, and this version reads up to {FORMAT}; "
+            "update rpcfw"
+        )
+    found = document.get("services", [document]) if isinstance(document, dict) else document
+    if not isinstance(found, list) or not all(map(_is_service, found)):
+        raise SchemaFileError("JSON, but no schema of services; write it by `rpcfw gen MODULE --schema`")
+    if not found:
+        raise SchemaFileError("it holds no service; write it by `rpcfw gen MODULE --schema`")
+    return sorted(map(_completed, found), key=lambda schema: str(schema["service"]))
+
+
+def _is_service(found: Any) -> bool:
+    return (
+        isinstance(found, dict)
+        and isinstance(found.get("service"), str)
+        and isinstance(found.get("methods"), dict)
+        and all(
+            isinstance(method, dict) and method.keys() >= {"kind", "parameters", "result"}
+            for method in found["methods"].values()
+        )
+    )
+
+
+def _completed(schema: Schema) -> Schema:
+    """Add defaults for missing members. Raises SchemaFileError for unknown types."""
+    methods = {name: {"name": name, **_OF_A_METHOD, **method} for name, method in schema["methods"].items()}
+    completed = {**_OF_A_SERVICE, **schema, "methods": methods}
+    for name, method in methods.items():
+        if method["kind"] not in _CALLS:
+            raise SchemaFileError(
+                f"written by a newer rpcfw: {schema['service']}.{name} is a call of the kind {method['kind']!r}, which "
+                "this version does not know; update rpcfw"
+            )
+        types = [method["parameters"], method["result"], method["raises"]]
+        _refuse_unknown(types, f"{schema['service']}.{name}")
+    for name, definition in completed["definitions"].items():
+        _refuse_unknown(definition.get("fields"), name)
+    return completed
+
+
+def _refuse_unknown(part: Any, where: str) -> None:
+    """Raise SchemaFileError if a type is of an unknown kind."""
+    if isinstance(part, list | tuple):
+        for one in part:
+            _refuse_unknown(one, where)
+        return
+    if not isinstance(part, Mapping):
+        return
+    kind = part.get("kind")
+    if kind is not None and kind not in KINDS:
+        raise SchemaFileError(
+            f"written by a newer rpcfw: {where} has a type of the kind {kind!r}, which this version does not know; "
+            "update rpcfw"
+        )
+    for name, one in part.items():
+        if name != "default":  # a default is a value, and may look like a type
+            _refuse_unknown(one, where)

@@ -1,0 +1,97 @@
+"""Which values a client and a server can exchange if their versions of a method differ.
+
+Neither side is known to be newer. Arguments are compared from the client to the server, and results from the server to
+the client; the opposite direction of each does not matter. Changes from an old to a new version are judged in
+`compatibility`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.versions.comparison import Comparison
+from rpcfw._core.interface.versions.drift import Effect, Fit
+from rpcfw._core.interface.versions.members import Owner
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Refusal:
+    """Something that one side may send and the other refuses.
+
+    Attributes:
+        text: what it is, and which side refuses it.
+        value: the value as errors show it, if it is a single one.
+    """
+
+    text: str
+    value: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Agreement:
+    """What the two sides can exchange.
+
+    Attributes:
+        obstacles: reasons why no call is possible; empty if calls are possible.
+        refused_by_server: parts of the arguments and of the client's stream that the server refuses.
+        refused_by_client: parts of the results, of the server's stream and of its errors that the client refuses.
+    """
+
+    obstacles: tuple[str, ...] = ()
+    refused_by_server: tuple[Refusal, ...] = ()
+    refused_by_client: tuple[Refusal, ...] = ()
+
+
+def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
+    """Compare the server's version of a method with the client's.
+
+    Args:
+        server: the method's schema on the server.
+        client: the method's schema on the client.
+        comparison: compares the server's definitions, as the old version, with the client's.
+    """
+    if server["kind"] != client["kind"]:
+        return Agreement((f"the server has it as {server['kind']}, and this client as {client['kind']}",))
+    sent = [*comparison.parameters(_plain(server), _plain(client), Owner("", "parameter"))]
+    for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
+        sent += comparison.types(theirs["type"], ours["type"], ours["name"])
+    # If only None can be read, results are useless.
+    received = [*comparison.types(server["result"], client["result"], "the result", none_suffices=False)]
+    known = {error["name"]: error["type"] for error in client["raises"]}
+    for error in server["raises"]:
+        if error["name"] in known:
+            drifts = comparison.types(error["type"], known[error["name"]], error["name"])
+            received += ((drift, False) for drift, _ in drifts)
+    by_server, by_client = _Refusals("this client", "the server"), _Refusals("the server", "this client")
+    for drift, always in sent:
+        by_server.add(drift.path, drift.backward, always)
+    for drift, always in received:
+        by_client.add(drift.path, drift.forward, always)
+    return Agreement((*by_server.obstacles, *by_client.obstacles), (*by_server.found,), (*by_client.found,))
+
+
+class _Refusals:
+    """Collects what a reader refuses of a writer's messages, without duplicates."""
+
+    def __init__(self, writer: str, reader: str) -> None:
+        self._writer, self._reader = writer, reader
+        self.found: dict[Refusal, None] = {}
+        self.obstacles: dict[str, None] = {}
+
+    def add(self, path: str, effect: Effect, always: bool) -> None:
+        if effect.fit is Fit.ALL:
+            return
+        text = effect.text.replace("{writer}", self._writer).replace("{reader}", self._reader)
+        refusal = Refusal(f"{path.removeprefix('.')}: {text}", effect.value)
+        self.found[refusal] = None
+        if effect.fit is Fit.NONE and always:
+            self.obstacles[refusal.text] = None
+
+
+def _plain(method: Schema) -> list[Schema]:
+    return [parameter for parameter in method["parameters"] if not parameter.get("stream")]
+
+
+def _streamed(method: Schema) -> list[Schema]:
+    return [parameter for parameter in method["parameters"] if parameter.get("stream")]

@@ -1,0 +1,287 @@
+"""Comparing the types of two versions. Only what the wire shows counts, so renaming a class changes nothing.
+
+Classes are compared in pairs. Each pair is compared once, however many types and methods use it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from rpcfw._core.interface.constraints import constraint_drift
+from rpcfw._core.interface.notation import spell
+from rpcfw._core.interface.schema_types import Definitions, Schema
+from rpcfw._core.interface.unions import member_key
+from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit
+from rpcfw._core.interface.versions.members import (
+    Owner,
+    SortedOut,
+    by_name,
+    by_place,
+    drifts_of_members,
+    drifts_of_places,
+)
+from rpcfw._core.interface.versions.readable import fit_of
+
+Found = tuple[Drift, bool]
+"""A difference, and whether it affects every message. One in a union member or in an optional field does not."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Differences:
+    """The differences in one type or class, and the pairs of classes that it refers to, which are compared
+    separately.
+    """
+
+    drifts: list[Found] = dataclasses.field(default_factory=list)
+    classes: list[tuple[tuple[str, str], bool]] = dataclasses.field(default_factory=list)
+
+    def add(self, drift: Drift | None, always: bool = True) -> None:
+        if drift is not None:
+            self.drifts.append((drift, always))
+
+
+class Comparison:
+    """Compares types of an old and a new version of one service.
+
+    Args:
+        old: the definitions of the old version.
+        new: the definitions of the new version.
+        constraints: whether both schemas contain constraints.
+    """
+
+    def __init__(self, old: Definitions, new: Definitions, *, constraints: bool = True) -> None:
+        self._old, self._new = old, new
+        self._has_constraints = constraints
+        self._classes: dict[tuple[str, str], _Differences] = {}
+
+    def types(self, old: Schema, new: Schema, path: str, *, none_suffices: bool = True) -> Iterator[Found]:
+        """The differences between two types, including all classes that they use.
+
+        Args:
+            old: the type in the old version.
+            new: the type in the new version.
+            path: where it is declared.
+            none_suffices: whether messages are still useful if only None can be read.
+        """
+        found = _Differences()
+        self._types(old, new, path, found, none_suffices=none_suffices)
+        return self._with_classes(found)
+
+    def parameters(self, old: Sequence[Schema], new: Sequence[Schema], owner: Owner) -> Iterator[Found]:
+        """The differences between the parameters of two methods, including all classes that they use."""
+        found = _Differences()
+        self._members(by_name(old, new), owner, found)
+        return self._with_classes(found)
+
+    def _with_classes(self, found: _Differences) -> Iterator[Found]:
+        yield from found.drifts
+        entered: dict[tuple[str, str], bool] = {}
+        waiting = found.classes[::-1]
+        while waiting:
+            pair, always = waiting.pop()
+            if entered.get(pair) or (pair in entered and not always):
+                continue
+            entered[pair] = always
+            inner = self._classes.get(pair)
+            if inner is None:
+                inner = self._classes[pair] = self._objects(self._old[pair[0]], self._new[pair[1]])
+            yield from ((drift, always and inner_always) for drift, inner_always in inner.drifts)
+            waiting += [(nested, always and inner_always) for nested, inner_always in reversed(inner.classes)]
+
+    def _types(
+        self,
+        old: Schema,
+        new: Schema,
+        path: str,
+        found: _Differences,
+        *,
+        always: bool = True,
+        none_suffices: bool = True,
+    ) -> None:
+        kinds = old["kind"], new["kind"]
+        if "union" in kinds and "any" not in kinds:
+            self._unions(old, new, path, found, always, none_suffices)
+        elif kinds == ("ref", "ref"):
+            found.classes.append(((old["name"], new["name"]), always))
+        elif kinds == ("enum", "enum"):
+            _enums(old, new, path, found, always)
+        elif kinds == ("map", "map"):
+            self._types(old["keys"], new["keys"], f"{path} (its keys)", found, always=always)
+            self._types(old["values"], new["values"], f"{path}{{}}", found, always=always)
+        elif kinds == ("tuple", "tuple") and len(old["items"]) == len(new["items"]):
+            for index, (before, after) in enumerate(zip(old["items"], new["items"], strict=True)):
+                self._types(before, after, f"{path}[{index}]", found, always=always)
+        elif set(kinds) <= {"array", "set"}:
+            if kinds[0] != kinds[1]:
+                text = f"{self._was(old, new)}: both are read as either, but a set loses order and duplicates"
+                found.add(Drift(path, "type changed", text), always)
+            self._types(old["items"], new["items"], f"{path}[]", found, always=always)
+        elif kinds[0] != kinds[1] or kinds[0] == "tuple":
+            found.add(self._other_type(old, new, path), always)
+        if kinds[0] == kinds[1] and self._has_constraints:
+            found.add(constraint_drift(old, new, path), always)
+
+    def _other_type(self, old: Schema, new: Schema, path: str) -> Drift:
+        was, now = spell(old, self._old), spell(new, self._new)
+        if old["kind"] == new["kind"] == "tuple":
+            text = f"{self._was(old, new)}: neither version reads another length; add a field with a default instead"
+            return Drift(path, "type changed", text, _expecting(now, was), _expecting(was, now))
+        forward = fit_of(old, new, (self._old, self._new))
+        backward = fit_of(new, old, (self._new, self._old))
+        return Drift(
+            path,
+            "type changed",
+            f"{self._was(old, new)}: {_about(forward, backward)}",
+            _expecting(now, was, forward),
+            _expecting(was, now, backward),
+        )
+
+    def _unions(
+        self,
+        old: Schema,
+        new: Schema,
+        path: str,
+        found: _Differences,
+        always: bool,
+        none_suffices: bool,
+    ) -> None:
+        field = old.get("discriminator", new.get("discriminator"))
+        before = _members_of(old, field, self._old)
+        after = _members_of(new, new.get("discriminator", field), self._new)
+        self._pair_relatives(before, after)
+        both = [key for key in before if key in after]
+        if not both:
+            found.add(self._other_type(old, new, path), always)
+            return
+        alternatives = sum(none_suffices or before[key]["kind"] != "null" for key in both)
+        for key in both:
+            self._types(before[key], after[key], path, found, always=always and alternatives < 2)
+        for key, member in before.items():
+            if key not in after:
+                name = spell(member, self._old)
+                text = f"{name} is no longer possible here: the new version cannot read it from the old one; keep it"
+                found.add(Drift(path, "union member removed", text, _unexpected(name)), always)
+        for key, member in after.items():
+            if key not in before:
+                name = spell(member, self._new)
+                text = f"{name} is possible here now: the old version refuses it; send it only once all sides are new"
+                found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
+
+    def _pair_relatives(self, before: dict[Any, Schema], after: dict[Any, Schema]) -> None:
+        """Match union members that changed how they are recognised, such as int and float, or classes with a new
+        tag.
+        """
+        gone, come = (
+            [key for key in one if key not in other] for one, other in ((before, after), (after, before))
+        )
+        names = {self._relative(after[key], self._new): key for key in come}
+        for key in gone:
+            name = self._relative(before[key], self._old)
+            if name in names:
+                after[key] = after.pop(names.pop(name))
+
+    @staticmethod
+    def _relative(member: Schema, definitions: Definitions) -> str:
+        return "number" if member["kind"] in ("int", "float") else spell(member, definitions)
+
+    def _objects(self, old: Schema, new: Schema) -> _Differences:
+        found = _Differences()
+        path = new["name"]
+        if old["layout"] != new["layout"]:
+            text = f"it was sent as {old['layout']} and is now sent as {new['layout']}: neither version reads the other"
+            effects = _expecting(new["layout"], old["layout"]), _expecting(old["layout"], new["layout"])
+            found.add(Drift(path, "layout changed", f"{text}; make a new class", *effects))
+            return found
+        found.add(_tags(old, new))
+        owner = Owner(path, "field", (bool(old.get("closed")), bool(new.get("closed"))))
+        if old["layout"] == "map":
+            self._members(by_name(old["fields"], new["fields"]), owner, found)
+            return found
+        pairs = by_place(old["fields"], new["fields"])
+        moved = drifts_of_places(pairs[0], old, new)
+        found.drifts += [(drift, True) for drift in moved]
+        if not any(drift.level == "breaking" for drift in moved):
+            self._members(pairs, owner, found)
+        return found
+
+    def _members(self, members: SortedOut, owner: Owner, found: _Differences) -> None:
+        for drift in drifts_of_members(members, owner, (self._old, self._new)):
+            found.add(drift)
+        for old, new in members[0]:
+            can_be_absent = bool(old.get("may_be_absent") and new.get("may_be_absent"))
+            self._types(
+                old["type"], new["type"], f"{owner.path}.{new['name']}", found, always=not can_be_absent
+            )
+
+    def _was(self, old: Schema, new: Schema) -> str:
+        return f"the type was {spell(old, self._old)} and is now {spell(new, self._new)}"
+
+
+def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: bool) -> None:
+    where = new.get("name", path)
+    before, after = ({(type(value), value) for value in version["values"]} for version in (old, new))
+    fit = Fit.SOME if before & after else Fit.NONE
+    told = "{{reader}} does not know the value {!r}, which {{writer}} may send"
+    for value in new["values"]:
+        if (type(value), value) not in before:
+            text = f"the value {value!r} was added: the old version refuses it; send it only once all sides are new"
+            effect = Effect(fit, told.format(value), repr(value))
+            found.add(Drift(where, "enum value added", text, FINE, effect), always)
+    for value in old["values"]:
+        if (type(value), value) not in after:
+            text = (
+                f"the value {value!r} was removed: the new version cannot read it from the old one; keep it"
+            )
+            found.add(
+                Drift(where, "enum value removed", text, Effect(fit, told.format(value), repr(value))), always
+            )
+
+
+def _tags(old: Schema, new: Schema) -> Drift | None:
+    """The difference in the tags of two classes outside a union.
+
+    A map can be read without a tag, and with an unknown one.
+    """
+    tags: list[Any] = [old.get("tag"), new.get("tag")]
+    if tags[0] == tags[1]:
+        return None
+    if old["layout"] == "map" and (None in tags or tags[0]["field"] != tags[1]["field"]):
+        return None
+    was, now = (f"{tag['field']}={tag['value']!r}" if tag else "none" for tag in tags)
+    text = f"its tag was {was} and is now {now}: neither version knows the other's; keep the tag"
+    told = "{{reader}} expects the tag {}, and {{writer}} sends {}"
+    effects = Effect(Fit.NONE, told.format(now, was)), Effect(Fit.NONE, told.format(was, now))
+    return Drift(new["name"], "tag changed", text, *effects)
+
+
+def _members_of(schema: Schema, discriminator: str | None, definitions: Definitions) -> dict[Any, Schema]:
+    members = schema["members"] if schema["kind"] == "union" else [schema]
+    return {member_key(member, discriminator, definitions): member for member in members}
+
+
+def _expecting(expected: str, sent: str, fit: Fit = Fit.NONE) -> Effect:
+    if fit is Fit.ALL:
+        return FINE
+    sends = "sends" if fit is Fit.NONE else "may send any"
+    return Effect(fit, f"{{reader}} expects {expected}, and {{writer}} {sends} {sent}")
+
+
+def _unexpected(name: str) -> Effect:
+    return Effect(Fit.SOME, f"{{reader}} does not expect {name}, which {{writer}} may send")
+
+
+def _about(forward: Fit, backward: Fit) -> str:
+    """Explain the effect of a changed type to the person who changes it."""
+    if forward is backward is Fit.NONE:
+        return "neither version reads what the other sends; add a new field instead"
+    if forward is Fit.NONE:
+        return "the new version cannot read what the old one sends; add a new field instead"
+    if forward is Fit.SOME:
+        return "the new version reads only some of what the old one may send; add a new field instead"
+    if backward is Fit.NONE:
+        return "the old version cannot read what the new one sends; add a new field instead"
+    if backward is Fit.SOME:
+        return "the old version reads only some of what the new one may send; send the rest only once all sides are new"
+    return "each version reads what the other sends"

@@ -1,0 +1,174 @@
+"""Comparing two versions of an interface: what changed, and whether old and new sides still understand each other.
+
+Only schemas are compared, so one side may be a stored file. A change is safe only in both directions: old clients with
+new servers and new clients with old servers, since both exist during a deployment. What a connected client and server
+can exchange is decided in `agreement`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.versions.comparison import Comparison
+from rpcfw._core.interface.versions.drift import Drift
+from rpcfw._core.interface.versions.members import Owner
+
+_MAX_USERS: Final = 5
+"""Number of methods to name for a message that they all use."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Change:
+    """One difference between two versions.
+
+    Attributes:
+        path: what changed: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
+        kind: the kind of change in a few words, such as "parameter added".
+        breaking: whether messages that are sent today fail between an old and a new side.
+        message: the path, what changed, its effect, and how to fix it.
+        warning: whether something else is lost or refused, such as a value that only the new side knows.
+    """
+
+    path: str
+    kind: str
+    breaking: bool
+    message: str
+    warning: bool = False
+
+
+def compare(old: Schema, new: Schema) -> list[Change]:
+    """List the changes between two versions of a service (or of a single type), in the order of the interface.
+
+    Args:
+        old: the result of `service_schema` (or `schema_of`) for the old version.
+        new: the same for the new version.
+    """
+    definitions = old["definitions"], new["definitions"]
+    if "type" in old:
+        comparison = Comparison(*definitions)
+        return _changes(("", drift) for drift, _ in comparison.types(old["type"], new["type"], "value"))
+    have_constraints = bool(old.get("constrained") and new.get("constrained"))
+    return _changes(_service(old, new, Comparison(*definitions, constraints=have_constraints)))
+
+
+def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
+    """List the changes between two sets of services, which are matched by name."""
+    before, after = ({schema["service"]: schema for schema in schemas} for schemas in (old, new))
+    changes: list[Change] = []
+    for name, schema in before.items():
+        if name in after:
+            changes += compare(schema, after[name])
+        else:
+            text = "the service was removed: its clients get UNIMPLEMENTED; keep it until they are gone"
+            changes += _changes([("", Drift(name, "service removed", text, at_least="breaking"))])
+    added = (Drift(name, "service added", "the service was added") for name in after if name not in before)
+    return changes + _changes(("", drift) for drift in added)
+
+
+def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
+    """Convert drifts to changes, without duplicates, and name the methods that are affected."""
+    users: dict[Drift, dict[str, None]] = {}
+    for user, drift in found:
+        users.setdefault(drift, {})[user] = None
+    changes = []
+    for drift, names in users.items():
+        is_message = all(names) and not any(
+            drift.path == name or drift.path.startswith(f"{name}.") for name in names
+        )
+        shown = [*names][:_MAX_USERS]
+        more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+        used = f" (used by {', '.join(shown)}{more})" if is_message else ""
+        message = f"{drift.path}{used}: {drift.text}"
+        is_breaking, is_warning = drift.level == "breaking", drift.level == "warning"
+        changes.append(Change(drift.path, drift.kind, is_breaking, message, is_warning))
+    return changes
+
+
+def _service(old: Schema, new: Schema, comparison: Comparison) -> Iterator[tuple[str, Drift]]:
+    name = old["service"]
+    if new["service"] != name:
+        text = f"the service is now named {new['service']}: neither side finds the other; keep the name"
+        yield "", Drift(name, "service renamed", text, at_least="breaking")
+    if new["version"] != old["version"]:
+        text = (
+            f"the version was {old['version']} and is now {new['version']}; versions are shown, not compared"
+        )
+        yield "", Drift(name, "version changed", text)
+    for key, method in old["methods"].items():
+        path = f"{name}.{key}"
+        if key not in new["methods"]:
+            text = "the method was removed: old clients that call it get UNIMPLEMENTED; keep it until they are gone"
+            yield path, Drift(path, "method removed", text, at_least="breaking")
+            continue
+        for drift in _method(method, new["methods"][key], path, comparison):
+            yield path, drift
+    for key in new["methods"]:
+        if key not in old["methods"]:
+            text = "the method was added: old servers answer UNIMPLEMENTED until they are replaced"
+            yield f"{name}.{key}", Drift(f"{name}.{key}", "method added", text)
+
+
+def _method(old: Schema, new: Schema, path: str, comparison: Comparison) -> Iterator[Drift]:
+    if old["kind"] != new["kind"]:
+        text = f"the call was {old['kind']} and is now {new['kind']}: the sides wait for each other; add a new method"
+        yield Drift(path, "kind changed", text, at_least="breaking")
+        return
+    if old["oneway"] != new["oneway"]:
+        was, now = ("one-way", "answered") if old["oneway"] else ("answered", "one-way")
+        text = (
+            f"the call was {was} and is now {now}: each client uses its own setting, but over UDP a server drops "
+            "calls that it does not know as one-way"
+        )
+        yield Drift(path, "oneway changed", text, at_least="warning")
+    yield from _parameters(old["parameters"], new["parameters"], path, comparison)
+    yield from _drifts(comparison.types(old["result"], new["result"], f"{path}.return"))
+    yield from _raises(old["raises"], new["raises"], path, comparison)
+    if old["timeout_s"] != new["timeout_s"]:
+        text = f"timeout_s was {old['timeout_s']} and is now {new['timeout_s']}: each client uses its own"
+        yield Drift(path, "timeout changed", text)
+    if old["idempotent"] != new["idempotent"]:
+        text = (
+            "the method is idempotent now: new clients may call again after a failure, old servers must tolerate that"
+            if new["idempotent"]
+            else "the method is no longer idempotent: old clients still call again after a failure; make sure "
+            "that this does no harm"
+        )
+        yield Drift(path, "idempotent changed", text)
+
+
+def _parameters(old: list[Schema], new: list[Schema], path: str, comparison: Comparison) -> Iterator[Drift]:
+    streams = [next((p for p in parameters if p.get("stream")), None) for parameters in (old, new)]
+    if streams[0] and streams[1]:
+        where = f"{path}.{streams[1]['name']}"
+        yield from _drifts(comparison.types(streams[0]["type"], streams[1]["type"], where))
+    before, after = ([p for p in parameters if not p.get("stream")] for parameters in (old, new))
+    yield from _drifts(comparison.parameters(before, after, Owner(path, "parameter")))
+    names = [[parameter["name"] for parameter in parameters] for parameters in (before, after)]
+    if [name for name in names[0] if name in names[1]] != [name for name in names[1] if name in names[0]]:
+        text = (
+            "the order of the parameters changed: arguments are sent by name, but Python calls by position are "
+            "affected"
+        )
+        yield Drift(path, "parameters reordered", text)
+
+
+def _raises(old: list[Schema], new: list[Schema], path: str, comparison: Comparison) -> Iterator[Drift]:
+    before, after = ({error["name"]: error for error in errors} for errors in (old, new))
+    for name, error in before.items():
+        if name in after:
+            where = f"{path}.raises.{name}"
+            yield from _drifts(comparison.types(error["type"], after[name]["type"], where))
+        else:
+            text = f"the error {name} was removed: where old servers raise it, it arrives at new clients as RpcError"
+            yield Drift(f"{path}.raises.{name}", "error removed", text)
+    for name in after:
+        if name not in before:
+            text = f"the error {name} was added: it arrives at old clients as RpcError"
+            yield Drift(f"{path}.raises.{name}", "error added", text)
+
+
+def _drifts(found: Iterable[tuple[Drift, bool]]) -> Iterator[Drift]:
+    return (drift for drift, _ in found)

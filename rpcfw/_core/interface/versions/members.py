@@ -1,0 +1,199 @@
+"""Comparing the fields of a class, or the parameters of a method, between two versions.
+
+Both are sent as a map with names, except for classes that are sent as an array: their fields go by position. The types
+of members that exist in both versions are compared in `comparison`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, Literal
+
+from rpcfw._core.interface.notation import spell
+from rpcfw._core.interface.schema_types import Definitions, Schema
+from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit, Level
+
+SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
+"""Members in both versions, as pairs; members of the old version only; members of the new version only."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Owner:
+    """The method or class to which the members belong.
+
+    Attributes:
+        path: its name, which precedes the names of its members.
+        noun: what a member is called.
+        closed: whether the old and the new version refuse unknown members.
+    """
+
+    path: str
+    noun: Literal["parameter", "field"]
+    closed: tuple[bool, bool] = (False, False)
+
+
+def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
+    """Match members by name."""
+    before, after = ({member["name"]: member for member in members} for members in (old, new))
+    return (
+        [(member, after[name]) for name, member in before.items() if name in after],
+        [member for name, member in before.items() if name not in after],
+        [member for name, member in after.items() if name not in before],
+    )
+
+
+def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
+    """Match members by position."""
+    count = min(len(old), len(new))
+    return list(zip(old, new, strict=False)), [*old[count:]], [*new[count:]]
+
+
+def drifts_of_members(
+    members: SortedOut, owner: Owner, definitions: tuple[Definitions, Definitions]
+) -> Iterator[Drift]:
+    """The members that were added or removed, and changed defaults. Types are not compared."""
+    both, gone, come = members
+    renamed = _renamed(gone, come, definitions)
+    names_before = {new: old for old, new in renamed.items()}
+    for old, new in both:
+        yield from _of_default(old, new, owner)
+    for member in gone:
+        yield _removed(member, owner, renamed.get(member["name"]))
+    for member in come:
+        yield _added(member, owner, names_before.get(member["name"]))
+
+
+def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: Schema) -> list[Drift]:
+    """The differences in the names of fields that are sent by position."""
+    names = [[field["name"] for field in version["fields"]] for version in (old, new)]
+    moved = [(was["name"], now["name"]) for was, now in pairs if was["name"] != now["name"]]
+    if not any(was in names[1] or now in names[0] for was, now in moved):
+        text = (
+            "the field was named {!r}, and is sent by position: each version reads the other's value under its own "
+            "name, which is right only if both mean the same"
+        )
+        return [
+            Drift(f"{new['name']}.{now}", "field renamed", text.format(was), at_least="warning")
+            for was, now in moved
+        ]
+    was, now = (", ".join(map(str, version)) for version in names)
+    text = (
+        f"the fields were {was} and are now {now}: they are sent by position, so that one is read as another; keep "
+        "the order, and add fields at the end"
+    )
+    told = "{{reader}} reads the fields by position, as {}, and {{writer}} sends {}"
+    effects = Effect(Fit.NONE, told.format(now, was)), Effect(Fit.NONE, told.format(was, now))
+    return [Drift(new["name"], "fields reordered", text, *effects)]
+
+
+def _renamed(
+    gone: Sequence[Schema], come: Sequence[Schema], definitions: tuple[Definitions, Definitions]
+) -> dict[str, str]:
+    """Guess renamed members: those of the same type of which one was removed and the other added."""
+    candidates: dict[str, list[str]] = {}
+    for member in reversed(come):
+        candidates.setdefault(spell(member["type"], definitions[1]), []).append(member["name"])
+    found = {}
+    for member in gone:
+        if of_same_type := candidates.get(spell(member["type"], definitions[0])):
+            found[member["name"]] = of_same_type.pop()
+    return found
+
+
+def _added(member: Schema, owner: Owner, name_before: str | None) -> Drift:
+    forward = _missing(owner) if member["required"] else FINE
+    hint = "" if name_before is None else _RENAMED.format("from", name_before)
+    if owner.closed[0]:
+        return _drift(owner, member, "added, closed", (forward, _unknown(member, owner)), hint)
+    if member["required"]:
+        return _drift(owner, member, "added", (forward, FINE), hint)
+    level: Level = "warning" if hint else "safe"
+    return _drift(owner, member, "added, with default", (), hint, level)
+
+
+def _removed(member: Schema, owner: Owner, name_now: str | None) -> Drift:
+    backward = _missing(owner) if member["required"] else FINE
+    hint = "" if name_now is None else _RENAMED.format("to", name_now)
+    if owner.closed[1]:
+        return _drift(owner, member, "removed, closed", (_unknown(member, owner), backward), hint)
+    if member["required"]:
+        return _drift(owner, member, "removed", (FINE, backward), hint)
+    level: Level = "warning" if hint else "safe"
+    return _drift(owner, member, "removed, with default", (), hint, level)
+
+
+def _of_default(old: Schema, new: Schema, owner: Owner) -> Iterator[Drift]:
+    left_out = Effect(Fit.SOME, f"{{writer}} may leave out this {owner.noun}, and {{reader}} requires it")
+    if new["required"] and not old["required"]:
+        if old.get("may_be_absent"):
+            yield _drift(owner, new, "default removed, absent before", (left_out, FINE))
+        else:
+            yield _drift(owner, new, "default removed", (), "", "warning")
+    elif old["required"] and not new["required"]:
+        if new.get("may_be_absent"):
+            # A sender that omits default values breaks messages that the old version could read.
+            level: Level = "breaking" if "default" in new else "warning"
+            yield _drift(owner, new, "default added, absent now", (FINE, left_out), "", level)
+        else:
+            yield _drift(owner, new, "default added")
+    elif not old["required"] and old.get("default", ...) != new.get("default", ...):
+        was, now = (repr(member["default"]) if "default" in member else "made anew" for member in (old, new))
+        text = f"the default was {was} and is now {now}: each side uses its own"
+        where_unset = " where nobody has set the field" if owner.noun == "field" else ""
+        yield Drift(f"{owner.path}.{new['name']}", "default changed", text + where_unset)
+
+
+def _drift(
+    owner: Owner,
+    member: Schema,
+    case: str,
+    effects: tuple[Effect, ...] = (),
+    hint: str = "",
+    at_least: Level = "safe",
+) -> Drift:
+    it = "the field" if owner.noun == "field" else f"parameter {member['name']!r}"
+    kind = case.partition(", ")[0]
+    text = f"{it} {_TEXTS[owner.noun][case]}{hint}"
+    forward, backward = effects or (FINE, FINE)
+    kind = kind if kind.startswith("default") else f"{owner.noun} {kind}"
+    return Drift(f"{owner.path}.{member['name']}", kind, text, forward, backward, at_least)
+
+
+def _missing(owner: Owner) -> Effect:
+    return Effect(Fit.NONE, f"{{reader}} wants a {owner.noun} that {{writer}} does not have")
+
+
+def _unknown(member: Schema, owner: Owner) -> Effect:
+    text = f"{{writer}} sends a {owner.noun} that {{reader}} does not know and refuses"
+    return Effect(Fit.SOME if member.get("may_be_absent") else Fit.NONE, text)
+
+
+_RENAMED: Final = ". Renamed {} {!r}? Then its value is lost between old and new sides: keep the name"
+_TEXTS: Final[Mapping[str, Mapping[str, str]]] = {
+    "parameter": {
+        "added": "was added without a default: old clients do not send it; give it a default",
+        "added, with default": "was added with a default: new servers fill it in, old servers ignore it",
+        "removed": "was removed: new clients do not send it, and old servers require it; keep it",
+        "removed, with default": "was removed: old servers fill in its default, new servers ignore it",
+        "default removed": "lost its default: new servers refuse calls that leave it out, generated and typed clients "
+        "always send it; keep the default",
+        "default added": "got a default: calls that leave it out fail with old servers, generated "
+        "and typed clients always send it",
+    },
+    "field": {
+        "added": "was added without a default: messages from the old version lack it; give it a default",
+        "added, with default": "was added with a default: the old version ignores it",
+        "added, closed": "was added: the old version refuses fields that it does not know; first replace it by "
+        "a version that accepts them",
+        "removed": "was removed: messages from the new version lack it, and the old one requires it; keep it",
+        "removed, with default": "was removed: the old version fills in its default",
+        "removed, closed": "was removed: the new version refuses it when the old one sends it; keep it",
+        "default removed": "lost its default: the new version refuses messages without it, such as an object that "
+        "came without it and is passed on; keep the default",
+        "default removed, absent before": "lost its default: messages from the old version may lack it; "
+        "keep the default",
+        "default added": "got a default: it is still sent where it was set",
+        "default added, absent now": "got a default: the new version may leave it out, and the old one requires it",
+    },
+}

@@ -1,0 +1,50 @@
+"""Which values of one declared type can be read as another one. These are the rules of the codecs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from rpcfw._core.interface.schema_types import Definitions, Schema
+from rpcfw._core.interface.versions.drift import Fit
+
+_TEXTS: Final = ("datetime", "date", "time", "timedelta", "decimal", "uuid")
+"""Types that are sent as text. A datetime is sent as text only if it has no offset."""
+_READ_AS: Final[Mapping[str, Mapping[str, Fit]]] = {
+    **{kind: {"str": Fit.ALL} for kind in _TEXTS},
+    "datetime": {"str": Fit.SOME},
+    "str": dict.fromkeys(_TEXTS, Fit.SOME),
+    "int": {"float": Fit.ALL, "decimal": Fit.ALL},
+    "float": {"decimal": Fit.ALL},
+}
+_ARRAYS: Final = ("array", "set", "tuple")
+
+
+def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
+    """How many of a writer's values a reader accepts, if the kinds of the two types differ.
+
+    The contents of containers are not compared: a dict may have the fields of a class, and a list the length of a
+    tuple.
+    """
+    if reader["kind"] == "any":
+        return Fit.ALL
+    if writer["kind"] == "any":
+        return Fit.SOME
+    sent, expected = _kinds_of(writer, definitions[0]), _kinds_of(reader, definitions[1])
+    if reader["kind"] == "enum" or sent & {"array", "map"}:
+        return Fit.SOME if sent & expected else Fit.NONE
+    fits = {_fit(kind, reader["kind"]) for kind in sent}
+    return fits.pop() if len(fits) == 1 else Fit.SOME
+
+
+def _fit(writer: str, reader: str) -> Fit:
+    return Fit.ALL if writer == reader else _READ_AS.get(writer, {}).get(reader, Fit.NONE)
+
+
+def _kinds_of(schema: Schema, definitions: Definitions) -> set[str]:
+    """The kinds of the values on the wire. An enum may have several."""
+    if schema["kind"] == "enum":
+        return {type(value).__name__ for value in schema["values"]}
+    if schema["kind"] == "ref":
+        return {definitions[schema["name"]]["layout"]}
+    return {"array" if schema["kind"] in _ARRAYS else schema["kind"]}

@@ -1,0 +1,164 @@
+"""The codec of a method: for its arguments, its result, the items of its streams, and its declared errors.
+
+It combines the plans of `rpcfw._core.codec`, each of which encodes and decodes one type. Frames and metadata are not
+handled here, but in `rpcfw._protocols.native.wire` and `rpcfw._protocols.native`.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, Self
+
+import msgspec
+
+from rpcfw._core.codec import (
+    ArgumentsPlan,
+    Encoded,
+    MessageError,
+    Plan,
+    encode_value,
+    plan_of,
+    plan_of_arguments,
+    plan_of_items,
+)
+from rpcfw._core.hints import class_hints
+from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec
+from rpcfw.errors import Code, InterfaceError, RpcError
+
+
+class MethodCodec:
+    """Encodes and decodes the calls of one method.
+
+    `encode_call` and `decode_result` are on the hot path, and raise the errors of msgspec. Pass these to `unsendable`
+    or to the plan's `decoding_error`, which find the invalid part.
+
+    Attributes:
+        is_plain: one message in each direction, and nothing else to do for the reply: no stream, not one-way, and no
+            observers (see `observed`). Such replies take the fast path.
+        arguments: the plan for all arguments but the stream.
+        result: the plan for the result of a unary call.
+        decode_small: `decode_result` without size checks, for messages of up to `GUARDED_BYTES`.
+        items_in: the plan for what the client streams to the server; None where it streams nothing.
+        items_out: the plan for what the server streams to the client; None where it streams nothing.
+        stream_index: the position of the stream among the arguments; None where the client streams nothing.
+        errors: the codecs of the declared errors, by the names of their classes.
+    """
+
+    __slots__ = ("_observed", "arguments", "decode_result", "decode_small", "encode_call", "errors", "is_plain",
+                 "is_unary", "items_in", "items_out", "path", "result", "spec", "stream_index")  # fmt: skip
+
+    def __init__(self, spec: MethodSpec) -> None:
+        self._observed: Self | None = None
+        self.spec = spec
+        self.path = spec.path
+        self.is_unary = spec.kind is CallKind.UNARY
+        self.is_plain = self.is_unary and not spec.oneway
+        fields = [(p.name, p.type, p.default) for p in spec.parameters if not p.is_stream]
+        self.arguments: ArgumentsPlan = plan_of_arguments(f"{spec.name}_arguments", fields, REQUIRED)
+        self.result: Plan = plan_of(spec.result)
+        self.decode_result, self.decode_small = self.result.decode, self.result.decode_small
+        self.stream_index: int | None = next((i for i, p in enumerate(spec.parameters) if p.is_stream), None)
+        self.encode_call: Callable[[tuple[Any, ...]], Encoded] = (
+            self.arguments.encode if self.stream_index is None else self._encode_without_stream
+        )
+        streamed = spec.stream_parameter
+        self.items_in: Plan | None = plan_of_items(streamed.type) if streamed else None
+        self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None
+        self.errors: dict[str, ErrorCodec] = {raised.__name__: ErrorCodec(raised) for raised in spec.raises}
+
+    @property
+    def observed(self) -> Self:
+        """A copy for calls with observers. Its `is_plain` is False, so that replies take the path that tells them."""
+        if self._observed is None:
+            self._observed = copy.copy(self)
+            self._observed.is_plain = False
+        return self._observed
+
+    def encode_arguments(self, arguments: tuple[Any, ...]) -> bytes:
+        """Encode a call's arguments to one buffer.
+
+        Raises RpcError INVALID_ARGUMENT, which names the field and the value.
+        """
+        try:
+            encoded = self.encode_call(arguments)
+        except Exception as error:
+            raise self.unsendable(arguments, error) from error
+        return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+    def unsendable(self, arguments: tuple[Any, ...], error: Exception) -> RpcError:
+        """The error to raise after `encode_call` has failed. It names the field and the value."""
+        problem = self.arguments.encoding_error(error, self._without_stream(arguments))
+        return RpcError(Code.INVALID_ARGUMENT, f"{self.path}: {problem}", executed=False)
+
+    def _without_stream(self, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        index = self.stream_index
+        return arguments if index is None else arguments[:index] + arguments[index + 1 :]
+
+    def _encode_without_stream(self, arguments: tuple[Any, ...]) -> Encoded:
+        return self.arguments.encode(self._without_stream(arguments))
+
+    def with_stream(self, arguments: tuple[Any, ...], stream: Any) -> tuple[Any, ...]:
+        """Insert the stream into the arguments, at its position in the signature."""
+        index = self.stream_index
+        return arguments if index is None else (*arguments[:index], stream, *arguments[index:])
+
+
+class ErrorCodec:
+    """Encodes a declared error, and makes it again: a dataclass by its fields, any other exception by its `args`."""
+
+    __slots__ = ("_names", "_plan", "error")
+
+    def __init__(self, error: type[Exception]) -> None:
+        self.error = error
+        self._plan: Plan | None = None
+        self._names: tuple[str, ...] = ()
+        if dataclasses.is_dataclass(error):
+            hints = class_hints(error)
+            fields = [field for field in dataclasses.fields(error) if field.init]
+            self._names = tuple(field.name for field in fields)
+            self._plan = plan_of_arguments(
+                error.__name__, [(f.name, hints[f.name], _default(f)) for f in fields], REQUIRED
+            )
+
+    def encode(self, error: Exception) -> bytes:
+        """Raises MessageError if a field cannot be serialized."""
+        if self._plan is None:
+            return encode_value(
+                [arg if isinstance(arg, str | int | float | bool | None) else str(arg) for arg in error.args]
+            )
+        values = tuple(getattr(error, name) for name in self._names)
+        try:
+            encoded = self._plan.encode(values)
+        except Exception as problem:
+            raise self._plan.encoding_error(problem, values) from problem
+        return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+    def decode(self, data: bytes) -> Exception:
+        """Raises MessageError if the fields do not fit."""
+        try:
+            if self._plan is None:
+                return self.error(*msgspec.msgpack.decode(data, type=list[str | int | float | bool | None]))
+            return self.error(**dict(zip(self._names, self._plan.decode(data), strict=True)))
+        except Exception as problem:  # from the decoder, or from the error's own __init__ or __post_init__
+            explained = None if self._plan is None else self._plan.decoding_error(problem, data)
+            raise explained or MessageError(str(problem)) from problem
+
+
+def _default(field: dataclasses.Field[Any]) -> Any:
+    if field.default is not dataclasses.MISSING:
+        return field.default
+    return field.default_factory() if field.default_factory is not dataclasses.MISSING else REQUIRED
+
+
+@functools.lru_cache(maxsize=4096)
+def codec_of(spec: MethodSpec) -> MethodCodec:
+    """The codec of a method, made when it is first used. Raises InterfaceError for a type that cannot be serialized."""
+    try:
+        return MethodCodec(spec)
+    except InterfaceError:
+        raise
+    except TypeError as error:
+        raise InterfaceError(f"{spec.path}: {error}") from error

@@ -1,0 +1,1 @@
+"""Time, randomness and other helpers for the running event loop."""

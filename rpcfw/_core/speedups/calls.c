@@ -1,0 +1,490 @@
+/* The way of a client's plain call from its stub to its connection.
+
+Each type here is the base of a Python class, or stands in for a function of one, and leaves to it what is unusual: the
+first calls, streams, retries, observers that want to be told. */
+
+#include "objects.h"
+#include <math.h>
+
+#define NAMES(X) \
+    X(_call_by_name) X(_is_owned) X(deadline) X(get_running_loop) X(is_over) X(is_running) X(kind) X(method) X(time) \
+    X(timeout_s) X(traffic) X(unobserved) X(succeeded) X(weight)
+#define DECLARE(name) static PyObject *str_##name;
+NAMES(DECLARE)
+
+static PyObject *make_call, *unary, *current_call, *serving, *call_connection, *call_counted; /* see `set_up` */
+static PyObject *get_running_loop, *forever;
+
+/* ------------------------------------------------------------------------------------------------ counts */
+
+typedef struct {
+    PyObject_HEAD
+    Py_ssize_t untold;
+} UntoldCalls;
+
+static PyMemberDef untold_members[] = {
+    {"untold", T_PYSSIZET, offsetof(UntoldCalls, untold), 0, NULL},
+    {NULL},
+};
+
+COUNTING("calls", UntoldCalls, untold, NULL);
+
+/* ------------------------------------------------------------------------------------------------ connections */
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *sole;
+} Pool;
+
+HOLDS(Pool, pool, sole, sole)
+
+static PyMemberDef pool_members[] = {
+    {"sole", T_OBJECT_EX, offsetof(Pool, sole), 0, NULL},
+    {NULL},
+};
+
+static PyTypeObject Pool_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Pool",
+    .tp_doc = "See `plain.Pool`.",
+    COLLECTED(Pool, pool),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_members = pool_members,
+};
+
+/* ------------------------------------------------------------------------------------------------ nodes */
+
+#define FIGURES(X) \
+    X(in_flight) X(successes) X(consecutive_failures) X(total_s) X(peak_s) X(seen_at) X(decay_s) X(_bucket_ends)
+#define FIELD(name) PyObject *name;
+#define MEMBER(name) {#name, T_OBJECT_EX, offsetof(NodeLoad, name), 0, NULL},
+typedef struct {
+    PyObject_HEAD
+    FIGURES(FIELD)
+} NodeLoad;
+HOLDS(NodeLoad, load, in_flight, _bucket_ends)
+static PyMemberDef load_members[] = {FIGURES(MEMBER){NULL}};
+
+static PyTypeObject NodeLoad_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.NodeLoad",
+    .tp_doc = "See `plain.NodeLoad`.",
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    COLLECTED(NodeLoad, load),
+    .tp_members = load_members,
+};
+
+static double number(PyObject *value) {
+    return value == NULL ? NAN : PyLong_CheckExact(value) ? (double)PyLong_AsLong(value) : PyFloat_AsDouble(value);
+}
+
+static PyObject *better_of(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
+    double weight[2], cost[2], seen_at[2];
+    for (int i = 0; i < 2; i++) {
+        NodeLoad *load = (NodeLoad *)PyTuple_GET_ITEM(arguments[0], i + 2);
+        if (!PyObject_TypeCheck(load, &NodeLoad_Type) || number(load->consecutive_failures) != 0) Py_RETURN_NONE;
+        PyObject *its = PyObject_GetAttr(PyTuple_GET_ITEM(arguments[0], i), str_weight);
+        weight[i] = its == NULL ? NAN : PyFloat_AsDouble(its);
+        Py_XDECREF(its);
+        cost[i] = number(load->peak_s) * (number(load->in_flight) + 1);
+        seen_at[i] = number(load->seen_at);
+        if (PyErr_Occurred()) return NULL;
+    }
+    int is_usual = cost[0] > 0 && cost[1] > 0 && weight[0] == weight[1] && weight[0] > 0;
+    if (!is_usual || !(fabs(seen_at[1] - seen_at[0]) < number(arguments[1]))) Py_RETURN_NONE;
+    return Py_NewRef(PyTuple_GET_ITEM(arguments[0], cost[1] < cost[0]));
+}
+
+static PyObject *end_well(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
+    NodeLoad *load = (NodeLoad *)arguments[0];
+    double now = number(arguments[1]), took_s = number(arguments[2]), known_s = number(load->peak_s);
+    Py_XSETREF(load->in_flight, PyLong_FromLong((long)number(load->in_flight) - 1));
+    if (!(now < number(load->_bucket_ends))) return PyObject_VectorcallMethod(str_succeeded, arguments, 3, NULL);
+    Py_XSETREF(load->successes, PyLong_FromLong((long)number(load->successes) + 1));
+    Py_XSETREF(load->consecutive_failures, PyLong_FromLong(0));
+    Py_XSETREF(load->total_s, PyFloat_FromDouble(number(load->total_s) + took_s));
+    if (took_s < known_s) took_s += (known_s - took_s) * exp((number(load->seen_at) - now) / number(load->decay_s));
+    if (took_s != known_s) Py_XSETREF(load->peak_s, PyFloat_FromDouble(took_s));
+    Py_XSETREF(load->seen_at, Py_NewRef(arguments[1]));
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+}
+
+/* ------------------------------------------------------------------------------------------------ retries */
+
+/* The handler of a `Retry`, for the first attempt at a plain call. */
+typedef struct {
+    PyObject_HEAD
+    vectorcallfunc vectorcall;
+    PyObject *attempt, *recover, *otherwise;
+    Pool *pool; /* whose `attempt` this is, if it is one's */
+    UntoldCalls *budget;
+    char observed; /* only for calls that nobody looks at */
+    Py_ssize_t told_together;
+} Retrying;
+
+HOLDS(Retrying, retrying, attempt, budget)
+
+/* Whether a call without observers goes to a connection at once, as most do. */
+static int retrying_is_direct(Retrying *self) {
+    return self->budget->untold + 1 < self->told_together && self->pool != NULL && self->pool->sole != NULL &&
+           self->pool->sole != Py_None;
+}
+
+static PyObject *retrying_call(PyObject *callable, PyObject *const *arguments, size_t flags, PyObject *names) {
+    Retrying *self = (Retrying *)callable;
+    Py_ssize_t count = PyVectorcall_NARGS(flags);
+    if (count < 1 || count > 2 || names != NULL || self->budget->untold + 1 >= self->told_together)
+        return PyObject_Vectorcall(self->otherwise, arguments, flags, names);
+    PyObject *recover = count == 2 ? arguments[1] : self->recover;
+    PyObject *method = PyObject_GetAttr(arguments[0], str_method);
+    PyObject *kind = method == NULL ? NULL : PyObject_GetAttr(method, str_kind);
+    Py_XDECREF(method);
+    if (kind == NULL) return NULL;
+    Py_DECREF(kind); /* an enum keeps its members */
+    if (kind != unary) return PyObject_Vectorcall(self->otherwise, arguments, flags, names);
+    int goes_direct = retrying_is_direct(self);
+    self->budget->untold++;
+    if (goes_direct && self->observed) {
+        PyObject *traffic = PyObject_GetAttr(arguments[0], str_traffic);
+        if (traffic == NULL) return NULL;
+        goes_direct = traffic == Py_None;
+        Py_DECREF(traffic);
+    }
+    if (goes_direct) {
+        PyObject *given[] = {NULL, self->pool->sole, arguments[0], recover, (PyObject *)self->pool};
+        return PyObject_Vectorcall(call_connection, given + 1, 4 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    }
+    PyObject *given[] = {NULL, arguments[0], recover};
+    return PyObject_Vectorcall(self->attempt, given + 1, 2 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+}
+
+static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"attempt", "recover", "otherwise", "budget", "told_together", NULL};
+    PyObject *attempt, *recover, *otherwise, *budget;
+    Py_ssize_t told_together;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!n", names, &attempt, &recover, &otherwise, &UntoldCalls_Type,
+                                     &budget, &told_together))
+        return -1;
+    retrying_clear(self);
+    self->vectorcall = retrying_call;
+    self->attempt = Py_NewRef(attempt);
+    self->recover = Py_NewRef(recover);
+    self->otherwise = Py_NewRef(otherwise);
+    self->budget = (UntoldCalls *)Py_NewRef(budget);
+    self->told_together = told_together;
+    if (!PyMethod_Check(attempt)) return 0;
+    PyObject *owner = Py_NewRef(PyMethod_GET_SELF(attempt));
+    self->observed = !PyObject_TypeCheck(owner, &Pool_Type);
+    if (self->observed) {
+        Py_SETREF(owner, PyObject_GetAttr(owner, str_unobserved));
+        if (owner == NULL) PyErr_Clear();
+    }
+    if (owner != NULL && PyObject_TypeCheck(owner, &Pool_Type))
+        self->pool = (Pool *)owner;
+    else
+        Py_XDECREF(owner);
+    return 0;
+}
+
+/* To a middleware it is the function that the plain core gives, with its name and other attributes. */
+static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
+    PyObject *found = PyObject_GenericGetAttr((PyObject *)self, name);
+    if (found != NULL || self->otherwise == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return found;
+    PyErr_Clear();
+    return PyObject_GetAttr(self->otherwise, name);
+}
+
+static PyMemberDef retrying_members[] = {
+    {"recover", T_OBJECT_EX, offsetof(Retrying, recover), READONLY, NULL},
+    {NULL},
+};
+
+static PyTypeObject Retrying_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Retrying",
+    .tp_doc = "Makes the first attempt at a plain call, and leaves others to Python.",
+    COLLECTED(Retrying, retrying),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)retrying_init,
+    .tp_members = retrying_members,
+    .tp_getattro = (getattrofunc)retrying_getattro,
+    .tp_vectorcall_offset = offsetof(Retrying, vectorcall),
+    .tp_call = PyVectorcall_Call,
+};
+
+/* ------------------------------------------------------------------------------------------------ observers */
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *metadata, *variable;
+    Py_ssize_t left;
+} SkippedCalls;
+
+HOLDS(SkippedCalls, skipped, metadata, variable)
+
+static PyMemberDef skipped_members[] = {
+    {"left", T_PYSSIZET, offsetof(SkippedCalls, left), 0, NULL},
+    {"metadata", T_OBJECT_EX, offsetof(SkippedCalls, metadata), 0, NULL},
+    {"variable", T_OBJECT_EX, offsetof(SkippedCalls, variable), 0, NULL},
+    {NULL},
+};
+
+static PyTypeObject SkippedCalls_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.SkippedCalls",
+    .tp_doc = "See `plain.SkippedCalls`.",
+    COLLECTED(SkippedCalls, skipped),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_members = skipped_members,
+};
+
+/* Whether the next call is passed over; -1 for an error. */
+static int skipped_take(SkippedCalls *self) {
+    PyObject *value = NULL;
+    if (self->left <= 0 || self->variable == NULL) return 0; /* without one Python looks at each call */
+    if (PyContextVar_Get(self->variable, NULL, &value) < 0) return -1;
+    int is_empty = value == NULL || (PyDict_Check(value) && PyDict_GET_SIZE(value) == 0);
+    Py_XDECREF(value);
+    self->left -= is_empty;
+    return is_empty;
+}
+
+/* The top of a client's handlers where observers count calls, or pass over them. Stubs do not even call it for most. */
+typedef struct {
+    PyObject_HEAD
+    vectorcallfunc vectorcall;
+    SkippedCalls *skipped; /* NULL where nobody wants to be told of calls */
+    PyObject *passing, *otherwise;
+    PyObject *counted; /* what counts the calls of each method; NULL where nobody does */
+    Retrying *direct;  /* makes those */
+} Choice;
+
+HOLDS(Choice, choice, skipped, direct)
+
+static PyObject *choice_call(PyObject *callable, PyObject *const *arguments, size_t flags, PyObject *names) {
+    return PyObject_Vectorcall(((Choice *)callable)->otherwise, arguments, flags, names);
+}
+
+static int choice_init(Choice *self, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"skipped", "passing", "otherwise", "counted", "direct", NULL};
+    PyObject *skipped, *passing, *otherwise, *counted = NULL, *direct = NULL;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOO|O!O!", names, &skipped, &passing, &otherwise, &PyDict_Type,
+                                     &counted, &Retrying_Type, &direct))
+        return -1;
+    choice_clear(self);
+    self->vectorcall = choice_call;
+    if (Py_TYPE(skipped) == &SkippedCalls_Type) self->skipped = (SkippedCalls *)Py_NewRef(skipped);
+    self->passing = Py_NewRef(passing);
+    self->otherwise = Py_NewRef(otherwise);
+    self->counted = Py_XNewRef(counted);
+    self->direct = (Retrying *)Py_XNewRef(direct);
+    return 0;
+}
+
+static PyTypeObject Choice_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Choice",
+    .tp_doc = "Has calls passed over that an observer does not want to see, and asks it of the others.",
+    COLLECTED(Choice, choice),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)choice_init,
+    .tp_vectorcall_offset = offsetof(Choice, vectorcall),
+    .tp_call = PyVectorcall_Call,
+};
+
+/* ------------------------------------------------------------------------------------------------ stubs */
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *client, *handler, *loop, *thread, *default_timeout_s, *timeout_s, *metadata, *reply_metadata, *route;
+    Py_ssize_t named_calls;
+} Stub;
+
+HOLDS(Stub, stub, client, route)
+
+#if PY_VERSION_HEX < 0x030C0000
+/* Whether a method says True; -1 for an error. */
+static int says_true(PyObject *self, PyObject *name) {
+    PyObject *answer = call_method(self, name);
+    if (answer == NULL) return -1;
+    int result = PyObject_IsTrue(answer);
+    Py_DECREF(answer);
+    return result;
+}
+#endif
+
+/* Whether this code runs on the stub's loop, as `running_loop.py` finds out; -1 for an error. */
+static int runs_here(Stub *self) {
+    if (self->loop == NULL || self->loop == Py_None) return 0;
+#if PY_VERSION_HEX < 0x030C0000
+    int is_owned = says_true(self->thread, str__is_owned);
+    return is_owned <= 0 ? is_owned : says_true(self->loop, str_is_running);
+#else
+    PyObject *loop = PyObject_CallNoArgs(get_running_loop);
+    if (loop == NULL) return -1;
+    Py_DECREF(loop);
+    return loop == self->loop;
+#endif
+}
+
+/* The deadline of a call with this timeout, or that of the call which this code serves, if that is earlier. */
+static PyObject *deadline_of(Stub *self, PyObject *timeout_s) {
+    PyObject *deadline = forever, *origin = NULL;
+    if (timeout_s == Py_None)
+        Py_INCREF(deadline);
+    else {
+        PyObject *now = call_method(self->loop, str_time);
+        deadline = now == NULL ? NULL : PyNumber_Add(now, timeout_s);
+        Py_XDECREF(now);
+        if (deadline == NULL) return NULL;
+    }
+    if (PyContextVar_Get(current_call, Py_None, &origin) < 0) goto error;
+    Py_DECREF(origin);
+    if (origin == Py_None) return deadline;
+    if ((origin = PyObject_CallNoArgs(serving)) == NULL) goto error;
+    if (origin != Py_None) {
+        PyObject *earlier = PyObject_GetAttr(origin, str_deadline);
+        int is_earlier = earlier == NULL ? -1 : PyObject_RichCompareBool(earlier, deadline, Py_LT);
+        PyObject *is_over = is_earlier > 0 ? PyObject_GetAttr(origin, str_is_over) : NULL;
+        if (is_earlier < 0 || (is_earlier && is_over == NULL)) {
+            Py_XDECREF(earlier);
+            Py_DECREF(origin);
+            goto error;
+        }
+        if (is_earlier && is_over == Py_False) Py_SETREF(deadline, Py_NewRef(earlier));
+        Py_XDECREF(is_over);
+        Py_DECREF(earlier);
+    }
+    Py_DECREF(origin);
+    return deadline;
+error:
+    Py_DECREF(deadline);
+    return NULL;
+}
+
+static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t count) {
+    if (count != 2) return PyErr_Format(PyExc_TypeError, "_call takes a method and its arguments");
+    PyObject *method = arguments[0], *timeout_s = NULL, *deadline = NULL, *call = NULL, *result = NULL;
+    int here = runs_here(self);
+    if (here < 0) return NULL;
+    if (!here) {
+        PyObject *given[] = {(PyObject *)self, method, arguments[1]};
+        return PyObject_VectorcallMethod(str__call_by_name, given, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    }
+    if (self->timeout_s != Py_None)
+        timeout_s = Py_NewRef(self->timeout_s);
+    else if ((timeout_s = PyObject_GetAttr(method, str_timeout_s)) == NULL)
+        return NULL;
+    if (timeout_s == Py_None) {
+        PyObject *kind = PyObject_GetAttr(method, str_kind);
+        if (kind == unary) Py_SETREF(timeout_s, Py_NewRef(self->default_timeout_s));
+        Py_XDECREF(kind);
+        if (kind == NULL) goto end;
+    }
+    if ((deadline = deadline_of(self, timeout_s)) == NULL) goto end;
+    PyObject *handler = self->handler, *metadata = self->metadata, *counter = NULL;
+    Choice *choice = Py_TYPE(handler) == &Choice_Type ? (Choice *)handler : NULL;
+    if (choice != NULL && (choice->skipped == NULL || PyBytes_GET_SIZE(metadata) == 0)) {
+        int is_skipped = choice->skipped == NULL ? 1 : skipped_take(choice->skipped);
+        if (is_skipped < 0) goto end;
+        if (is_skipped) {
+            handler = choice->passing;
+            if (choice->skipped != NULL) metadata = choice->skipped->metadata;
+            if (choice->counted != NULL && retrying_is_direct(choice->direct)) {
+                counter = PyDict_GetItemWithError(choice->counted, method);
+                if (counter == NULL && PyErr_Occurred()) goto end;
+            }
+        }
+    }
+    PyObject *values[] = {NULL, method, arguments[1], deadline, metadata, self->reply_metadata, Py_None, self->route};
+    if ((call = PyObject_Vectorcall(make_call, values + 1, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL)) == NULL) goto end;
+    if (counter != NULL) {
+        Retrying *direct = choice->direct;
+        PyObject *given[] = {NULL, direct->pool->sole, call, direct->recover, (PyObject *)direct->pool, counter};
+        direct->budget->untold++;
+        result = PyObject_Vectorcall(call_counted, given + 1, 5 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    } else
+        result = PyObject_CallOneArg(handler, call);
+end:
+    Py_DECREF(timeout_s);
+    Py_XDECREF(deadline);
+    Py_XDECREF(call);
+    return result;
+}
+
+static PyMemberDef stub_members[] = {
+    {"_client", T_OBJECT_EX, offsetof(Stub, client), 0, NULL},
+    {"_handler", T_OBJECT_EX, offsetof(Stub, handler), 0, NULL},
+    {"_loop", T_OBJECT, offsetof(Stub, loop), 0, NULL},
+    {"_thread", T_OBJECT_EX, offsetof(Stub, thread), 0, NULL},
+    {"_default_timeout_s", T_OBJECT_EX, offsetof(Stub, default_timeout_s), 0, NULL},
+    {"_timeout_s", T_OBJECT_EX, offsetof(Stub, timeout_s), 0, NULL},
+    {"_metadata", T_OBJECT_EX, offsetof(Stub, metadata), 0, NULL},
+    {"_reply_metadata", T_OBJECT_EX, offsetof(Stub, reply_metadata), 0, NULL},
+    {"_route", T_OBJECT_EX, offsetof(Stub, route), 0, NULL},
+    {"_named_calls", T_PYSSIZET, offsetof(Stub, named_calls), 0, NULL},
+    {NULL},
+};
+
+static PyMethodDef stub_methods[] = {
+    {"_call", (PyCFunction)(void (*)(void))stub_call, METH_FASTCALL, "See `rpcfw._client.stub.Stub`."},
+    {NULL},
+};
+
+static PyTypeObject Stub_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Stub",
+    .tp_doc = "See `plain.Stub`.",
+    COLLECTED(Stub, stub),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_members = stub_members,
+    .tp_methods = stub_methods,
+};
+
+/* ------------------------------------------------------------------------------------------------ the module */
+
+static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
+    static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", "call_counted", NULL};
+    PyObject **places[] = {&make_call, &unary, &current_call, &serving, &call_connection, &call_counted};
+    PyObject *given[6] = {NULL};
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOOO", names, &given[0], &given[1], &given[2], &given[3],
+                                     &given[4], &given[5]))
+        return NULL;
+    for (int i = 0; i < 6; i++)
+        if (given[i] != NULL) Py_XSETREF(*places[i], Py_NewRef(given[i]));
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef functions[] = {
+    {"better_of", (PyCFunction)(void (*)(void))better_of, METH_FASTCALL, "See `plain.better_of`."},
+    {"end_well", (PyCFunction)(void (*)(void))end_well, METH_FASTCALL, "See `plain.end_well`."},
+    {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
+     "Give what calls need: their class, the kind of plain ones, the variable and the function that tell which call is "
+     "being served, and what makes a call at a connection, and what also counts it."},
+    {NULL},
+};
+
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "rpcfw._core.speedups.calls",
+    .m_doc = "From a stub to a connection.",
+    .m_size = -1,
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit_calls(void) {
+#define INTERN(name) \
+    if ((str_##name = PyUnicode_InternFromString(#name)) == NULL) return NULL;
+    NAMES(INTERN)
+    if ((forever = PyFloat_FromDouble(Py_HUGE_VAL)) == NULL) return NULL;
+    PyObject *events = PyImport_ImportModule("asyncio.events");
+    if (events != NULL) get_running_loop = PyObject_GetAttr(events, str_get_running_loop);
+    Py_XDECREF(events);
+    if (get_running_loop == NULL) return NULL;
+    PyObject *module = PyModule_Create(&definition);
+    PyTypeObject *types[] = {&UntoldCalls_Type, &Pool_Type,  &Retrying_Type, &SkippedCalls_Type,
+                             &Choice_Type,      &Stub_Type, &NodeLoad_Type};
+    for (size_t i = 0; module != NULL && i < sizeof types / sizeof *types; i++)
+        if (PyModule_AddType(module, types[i]) < 0) Py_CLEAR(module);
+    return module;
+}

@@ -1,0 +1,350 @@
+/* Requests whose handlers run, and the tasks that carry them. Part of `compiled.c`. */
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *entry, *decode, *function, *handler, *encode, *path;
+    PyObject *loop;
+    struct Relay *idle; /* waits for the next handler */
+} Method;
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *connection, *unusual, *fallback, *exchanges, *methods, *loop;
+    Receiver *session;
+    PyObject *looking, *counters; /* who counts the calls; NULL where nobody does */
+    PyObject *clock;              /* by which they are counted and logged, or None */
+    PyObject *skips_served;       /* whether an observer need not be told of a call; NULL where there is none */
+    Counts *counts;
+    PyObject *metadata; /* of the last call that had some */
+    Py_ssize_t max_streams, max_metadata;
+    double last;
+    char paused;
+} Requests;
+
+/* A request whose handler runs: the `Call` that it is to others is made when somebody asks for it. */
+typedef struct {
+    PyObject_HEAD
+    Requests *requests;
+    Method *method;
+    PyObject *arguments, *metadata, *task, *call;
+    CallCounts *counter; /* where somebody counts */
+    double began, heard_at;
+    Py_ssize_t size; /* of the arguments */
+    uint32_t stream, ticks;
+    char ended;
+} Served;
+
+static PyTypeObject Served_Type;
+
+HOLDS(Served, served, requests, counter)
+
+static PyTypeObject Served_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Served",
+    COLLECTED(Served, served),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+};
+
+/* The `Call`, borrowed. */
+static PyObject *served_call(Served *self) {
+    if (self->call == NULL) {
+        PyObject *stream = PyLong_FromUnsignedLong(self->stream), *ticks = PyLong_FromUnsignedLong(self->ticks);
+        PyObject *heard_at = PyFloat_FromDouble(self->heard_at);
+        PyObject *arguments[] = {self->requests->unusual,
+                                 self->method->entry,
+                                 stream,
+                                 self->arguments,
+                                 self->metadata,
+                                 ticks,
+                                 heard_at};
+        if (stream != NULL && ticks != NULL && heard_at != NULL)
+            self->call =
+                PyObject_VectorcallMethod(str_call_of, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+        Py_XDECREF(stream);
+        Py_XDECREF(ticks);
+        Py_XDECREF(heard_at);
+    }
+    return self->call;
+}
+
+static PyObject *served_exchange(Served *self) {
+    PyObject *call = served_call(self);
+    return call == NULL ? NULL : PyObject_GetAttr(call, str_exchange);
+}
+
+/* The coroutine of a carrier: the handler that it has, or the wait for one. It also is what the task waits for then. */
+typedef struct Relay {
+    PyObject_HEAD
+    PyObject *task, *loop;
+    PyObject *wakeup, *task_context; /* while it is parked */
+    PyObject *awaitable, *context, *yielded;
+    Served *served;
+    Py_ssize_t weak;
+    char blocking, used, retired, at_once, hidden;
+    char runs;   /* its handler, now */
+    char awaits; /* `yielded` is a future */
+} Relay;
+
+static PyTypeObject Relay_Type;
+
+HOLDS(Relay, relay, task, served)
+
+/* A future is marked while it goes from who awaits it to the task. Where the task's first step is yet to come, others
+   may await the same one until then: it has its mark again when it is handed on. */
+static int relay_hold(Relay *self) {
+    if (self->yielded == Py_None) return 0;
+    PyObject *is_marked = PyObject_GetAttr(self->yielded, str__asyncio_future_blocking);
+    if (is_marked == NULL) { /* it is no future, which the task will tell */
+        if (!PyErr_ExceptionMatches(PyExc_AttributeError)) return -1;
+        PyErr_Clear();
+        return 0;
+    }
+    self->awaits = is_marked == Py_True;
+    Py_DECREF(is_marked);
+    return self->awaits ? PyObject_SetAttr(self->yielded, str__asyncio_future_blocking, Py_False) : 0;
+}
+
+/* Takes over `yielded`. */
+static PyObject *relay_hand_on(Relay *self, PyObject *yielded) {
+    if (self->awaits && PyObject_SetAttr(yielded, str__asyncio_future_blocking, Py_True) < 0) Py_CLEAR(yielded);
+    self->awaits = 0;
+    return yielded;
+}
+
+/* Have the task take its next step now. */
+static int relay_wake(Relay *self) {
+    PyObject *wakeup = self->wakeup, *context = self->task_context;
+    self->wakeup = self->task_context = NULL;
+    int status = -1;
+    if (context == NULL || PyContext_Enter(context) == 0) {
+        status = done(PyObject_CallOneArg(wakeup, (PyObject *)self));
+        if (context != NULL && PyContext_Exit(context) < 0) status = -1;
+    }
+    Py_DECREF(wakeup);
+    Py_XDECREF(context);
+    return status;
+}
+
+static int served_end(Served *self, PySendResult status, PyObject *result);
+
+/* What became of a step of the handler. Takes over `result`. */
+static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *result, PyObject **to) {
+    if (status == PYGEN_NEXT) {
+        *to = result;
+        return PYGEN_NEXT;
+    }
+    Served *served = self->served;
+    self->served = NULL;
+    Py_CLEAR(self->awaitable);
+    Py_CLEAR(self->context);
+    Py_CLEAR(self->task); /* a reference cycle */
+    self->retired = 1;
+    int ended = served_end(served, status, result);
+    Py_DECREF(served);
+    *to = ended < 0 ? NULL : Py_NewRef(Py_None);
+    return ended < 0 ? PYGEN_ERROR : PYGEN_RETURN;
+}
+
+/* A handler cannot resume or close itself, whose code may have its task and so this coroutine. */
+static int relay_runs(Relay *self) {
+    if (self->runs) PyErr_SetString(PyExc_ValueError, "coroutine already executing");
+    return self->runs;
+}
+
+static PySendResult relay_send(Relay *self, PyObject *value, PyObject **to) {
+    if (relay_runs(self)) return PYGEN_ERROR;
+    if (self->awaitable == NULL) {
+        if (self->retired) {
+            Py_CLEAR(self->task); /* a reference cycle */
+            *to = Py_NewRef(Py_None);
+            return PYGEN_RETURN;
+        }
+        self->blocking = 1;
+        *to = Py_NewRef((PyObject *)self);
+        return PYGEN_NEXT;
+    }
+    if (self->yielded != NULL) {
+        PyObject *yielded = self->yielded;
+        self->yielded = NULL;
+        if (yielded != Py_None || self->at_once) {
+            *to = relay_hand_on(self, yielded);
+            return *to == NULL ? PYGEN_ERROR : PYGEN_NEXT;
+        }
+        Py_DECREF(yielded); /* the handler has let others have a turn, and they had it */
+    }
+    PyObject *result = NULL;
+    if (PyContext_Enter(self->context) < 0) return PYGEN_ERROR;
+    self->runs = 1;
+    PySendResult status = PyIter_Send(self->awaitable, value, &result);
+    self->runs = 0;
+    if (PyContext_Exit(self->context) < 0) status = PYGEN_ERROR;
+    return relay_stepped(self, status, result, to);
+}
+
+static PyObject *relay_send_method(Relay *self, PyObject *value) {
+    PyObject *result = NULL;
+    PySendResult status = relay_send(self, value, &result);
+    if (status == PYGEN_RETURN) {
+        if (result == Py_None)
+            PyErr_SetNone(PyExc_StopIteration);
+        else
+            PyErr_SetObject(PyExc_StopIteration, result);
+        Py_CLEAR(result);
+    }
+    return result;
+}
+
+static PyObject *relay_throw(Relay *self, PyObject *const *arguments, Py_ssize_t count) {
+    if (count < 1) return PyErr_Format(PyExc_TypeError, "throw takes an exception");
+    PyObject *error = arguments[count > 1 && arguments[1] != Py_None ? 1 : 0];
+    if (relay_runs(self)) return NULL;
+    if (self->awaitable == NULL) {
+        self->retired = 1;
+        Py_CLEAR(self->task);
+        if (PyExceptionClass_Check(error))
+            PyErr_SetNone(error);
+        else
+            PyErr_SetObject((PyObject *)Py_TYPE(error), error);
+        return NULL;
+    }
+    if (self->yielded != NULL) { /* cancelled before the task knew what the handler waits for */
+        PyObject *yielded = self->yielded;
+        self->yielded = NULL;
+        if (yielded != Py_None) {
+            PyObject *cancel = PyObject_GetAttr(yielded, str_cancel), *message = PyObject_GetAttr(error, str_args);
+            PyObject *cancelled = cancel && message ? PyObject_CallObject(cancel, message) : NULL;
+            Py_XDECREF(cancel);
+            Py_XDECREF(message);
+            if (cancelled == NULL) {
+                Py_DECREF(yielded);
+                return NULL;
+            }
+            int waits = PyObject_IsTrue(cancelled);
+            Py_DECREF(cancelled);
+            if (waits) return relay_hand_on(self, yielded);
+            self->awaits = 0;
+        }
+        Py_DECREF(yielded);
+    }
+    if (PyContext_Enter(self->context) < 0) return NULL;
+    self->runs = 1;
+    PyObject *result = call_method1(self->awaitable, str_throw, error);
+    self->runs = 0;
+    if (PyContext_Exit(self->context) < 0) Py_CLEAR(result);
+    if (result != NULL) return result;
+    PySendResult status = PYGEN_ERROR;
+    if (PyErr_ExceptionMatches(PyExc_StopIteration)) {
+        PyObject *stop = caught();
+        result = PyObject_GetAttr(stop, str_value);
+        Py_DECREF(stop);
+        status = result == NULL ? PYGEN_ERROR : PYGEN_RETURN;
+    }
+    PyObject *ended = NULL;
+    if (relay_stepped(self, status, result, &ended) == PYGEN_RETURN) PyErr_SetNone(PyExc_StopIteration);
+    Py_XDECREF(ended);
+    return NULL;
+}
+
+static PyObject *relay_close(Relay *self, PyObject *Py_UNUSED(none)) {
+    if (relay_runs(self)) return NULL;
+    self->retired = 1;
+    if (self->awaitable == NULL) Py_RETURN_NONE;
+    self->runs = 1;
+    int status = done(call_method(self->awaitable, str_close));
+    self->runs = 0;
+    if (status == 0) PyErr_SetNone(PyExc_GeneratorExit); /* which its caller is told, as of any other end */
+    PyObject *ended = NULL;
+    relay_stepped(self, PYGEN_ERROR, NULL, &ended);
+    return ended;
+}
+
+static PyObject *relay_await(PyObject *self) { return Py_NewRef(self); }
+static PyObject *relay_next(Relay *self) { return relay_send_method(self, Py_None); }
+
+/* As a future: the task waits for its next handler. */
+
+static PyObject *relay_add_done_callback(Relay *self, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"callback", "context", NULL};
+    PyObject *wakeup, *context = NULL;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O|$O", names, &wakeup, &context)) return NULL;
+    if (context == Py_None) context = NULL;
+    Py_XSETREF(self->wakeup, Py_NewRef(wakeup));
+    Py_XSETREF(self->task_context, Py_XNewRef(context));
+    Py_RETURN_NONE;
+}
+
+static PyObject *relay_get_loop(Relay *self, PyObject *Py_UNUSED(none)) { return Py_NewRef(self->loop); }
+static PyObject *relay_result(Relay *Py_UNUSED(self), PyObject *Py_UNUSED(none)) { Py_RETURN_NONE; }
+static PyObject *relay_cancel(Relay *self, PyObject *Py_UNUSED(args), PyObject *Py_UNUSED(keywords)) {
+    self->used = 1; /* the task will throw it at its next step */
+    Py_RETURN_FALSE;
+}
+
+static PyObject *relay_getattro(PyObject *self, PyObject *name) {
+    PyObject *value = PyObject_GenericGetAttr(self, name);
+    PyObject *awaitable = ((Relay *)self)->awaitable;
+    if (value != NULL || awaitable == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return value;
+    PyErr_Clear(); /* who prints a task wants to see its handler */
+    return PyObject_GetAttr(awaitable, name);
+}
+
+static PyObject *relay_yes(PyObject *Py_UNUSED(self), void *Py_UNUSED(closure)) { Py_RETURN_TRUE; }
+static PyObject *relay_no(PyObject *Py_UNUSED(self), void *Py_UNUSED(closure)) { Py_RETURN_FALSE; }
+
+static PyMemberDef relay_members[] = {
+    {"_asyncio_future_blocking", T_BOOL, offsetof(Relay, blocking), 0, NULL},
+    {"context", T_OBJECT, offsetof(Relay, context), READONLY, "Of the handler, or None."},
+    {"used", T_BOOL, offsetof(Relay, used), 0, "Whether somebody has done something to the task that lasts."},
+    {NULL},
+};
+
+static PyGetSetDef relay_getset[] = {
+    {"cr_suspended", relay_yes, NULL, NULL, NULL},
+    {"cr_running", relay_no, NULL, NULL, NULL},
+    {NULL},
+};
+
+static PyMethodDef relay_methods[] = {
+    {"send", (PyCFunction)relay_send_method, METH_O, NULL},
+    {"throw", (PyCFunction)(void (*)(void))relay_throw, METH_FASTCALL, NULL},
+    {"close", (PyCFunction)relay_close, METH_NOARGS, NULL},
+    {"add_done_callback", (PyCFunction)(void (*)(void))relay_add_done_callback, METH_VARARGS | METH_KEYWORDS, NULL},
+    {"get_loop", (PyCFunction)relay_get_loop, METH_NOARGS, NULL},
+    {"result", (PyCFunction)relay_result, METH_NOARGS, NULL},
+    {"cancel", (PyCFunction)(void (*)(void))relay_cancel, METH_VARARGS | METH_KEYWORDS, NULL},
+    {NULL},
+};
+
+static PyAsyncMethods relay_async = {.am_await = relay_await, .am_send = (sendfunc)relay_send};
+
+static PyTypeObject Relay_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Relay",
+    .tp_doc = "What a carrier runs.",
+    COLLECTED(Relay, relay),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_as_async = &relay_async,
+    .tp_iternext = (iternextfunc)relay_next,
+    .tp_iter = PyObject_SelfIter,
+    .tp_getattro = relay_getattro,
+    .tp_members = relay_members,
+    .tp_getset = relay_getset,
+    .tp_methods = relay_methods,
+};
+
+static Py_ssize_t weak_references(PyObject *object) {
+    PyObject *count = PyObject_CallOneArg(count_weak, object);
+    if (count == NULL) return -1;
+    Py_ssize_t result = PyLong_AsSsize_t(count);
+    Py_DECREF(count);
+    return result;
+}
+
+/* Whether a handler has left something in its task, or kept it. `references` are those to the task before it ran. */
+static int relay_is_used(Relay *self, PyObject *task, Py_ssize_t references) {
+    if (self->used || Py_REFCNT(task) != references) return 1;
+    Py_ssize_t weak = weak_references(task);
+    PyObject *attributes = weak < 0 ? NULL : PyObject_GenericGetDict(task, NULL);
+    if (attributes == NULL) return -1;
+    int is_used = weak != self->weak || PyDict_GET_SIZE(attributes) > 0;
+    Py_DECREF(attributes);
+    return is_used;
+}

@@ -1,0 +1,82 @@
+"""Which form of the core runs, the plain one or the compiled one.
+
+``RPCFW_CORE=plain`` or ``RPCFW_CORE=compiled`` in the environment asks for one. Otherwise the compiled one runs where
+it was built. This is no part of `rpcfw._core.speedups` itself, where the import of a compiled module would replace the
+name that says whether it runs.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+from typing import TYPE_CHECKING, Any
+
+from rpcfw._core.speedups import plain
+
+if TYPE_CHECKING:
+    from rpcfw._core.speedups.plain import (
+        CallCounts,
+        Caller,
+        Counts,
+        Joiner,
+        NodeLoad,
+        PollPause,
+        Pool,
+        Receiver,
+        SkippedCalls,
+        Splitter,
+        Stub,
+        UntoldCalls,
+        better_of,
+        end_well,
+    )
+
+_AGREEMENT = 13
+"""Counts what Python and the compiled core expect of each other, as in `compiled.c`.
+
+An editable installation keeps a core that was built from an older source."""
+
+
+def _compiled(name: str = "compiled") -> Any:
+    wanted = os.environ.get("RPCFW_CORE", "")
+    if wanted not in ("", "plain", "compiled"):
+        raise ImportError(f"RPCFW_CORE={wanted!r} in the environment: write plain or compiled")
+    if wanted == "plain":
+        return None
+    try:
+        module = importlib.import_module(f"rpcfw._core.speedups.{name}")
+        if name == "compiled" and getattr(module, "AGREEMENT", 0) != _AGREEMENT:
+            raise ImportError("it was built from another version: install rpcfw again")
+        return module
+    except (ImportError, AttributeError) as error:  # a new Python's asyncio may lack what it needs
+        if wanted:
+            raise ImportError(
+                f"RPCFW_CORE=compiled in the environment, and this installation has no compiled core ({error}): "
+                "install rpcfw where there is a C compiler"
+            ) from error
+        return None
+
+
+compiled = _compiled()
+"""The compiled form, or None where the plain one runs."""
+records = None if compiled is None else _compiled("records")
+"""The compiled decoder of dataclasses and pydantic models, or None."""
+calls = None if compiled is None else _compiled("calls")
+"""The compiled way of a call from its stub to its connection, or None."""
+futures = None if compiled is None else _compiled("futures")
+"""The compiled futures of calls, or None."""
+FORM = "plain" if compiled is None else "compiled"
+
+if not TYPE_CHECKING:
+    _form, _of_calls = compiled or plain, calls or plain
+    Caller, Counts, Joiner, Splitter = _form.Caller, _form.Counts, _form.Joiner, _form.Splitter
+    CallCounts, PollPause, Receiver = _form.CallCounts, _form.PollPause, _form.Receiver
+    Pool, Stub, UntoldCalls = _of_calls.Pool, _of_calls.Stub, _of_calls.UntoldCalls
+    SkippedCalls = _of_calls.SkippedCalls
+    NodeLoad, better_of, end_well = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.end_well
+
+__all__ = [
+    "FORM", "CallCounts", "Caller", "Counts", "Joiner", "NodeLoad", "PollPause", "Pool", "Receiver",
+    "SkippedCalls", "Splitter", "Stub", "UntoldCalls", "better_of", "calls", "compiled", "end_well",
+    "futures", "plain", "records",
+]  # fmt: skip

@@ -1,0 +1,136 @@
+/* The compiled form of what every call passes: frames split, requests run, replies matched, frames joined into writes.
+
+Each type here stands in for plain Python in `plain.py` beside it. It does what is usual, and hands all else to the same
+Python code as the plain form: large messages, streams, errors, limits. So each rule stands once.
+
+A handler that does not wait needs no task made for it. It runs as a `Carrier`, a task that is kept for the next one:
+that is the current task meanwhile. When a handler waits, its carrier goes on with it, and is a task like any other. */
+
+#include "objects.h"
+
+#define AGREEMENT 13 /* as in rpcfw/_core/speedups/choice.py: count it up there and here when one needs a change of the other */
+#define HEADER_BYTES 16
+#define DIRECT_BYTES 4096 /* as in rpcfw/_protocols/native/wire/reader.py */
+#define COPIED_BYTES (16 * 1024)
+#define HELD_BYTES (64 * 1024)
+#define MAX_BATCH 32
+#define PARTS 2 /* of a frame: header and body */
+#define KNOWN_METADATA_BYTES 4096
+#define METADATA_HEAD_BYTES 4 /* as in rpcfw/_protocols/native/wire/frames.py */
+
+#define SMALL_BYTES 1024    /* as in rpcfw/_protocols/native/client/call_path.py */
+#define GUARDED_BYTES 65536 /* as in rpcfw/_core/codec/containers.py */
+#define TICKS_PER_S 1e5     /* as in rpcfw/_protocols/native/wire/frames.py */
+
+enum { REQUEST = 1, REPLY = 2, CHUNK = 9 };
+enum { END = 1, METADATA = 2 };
+enum { CALL_METHOD, CALL_ARGUMENTS, CALL_DEADLINE, CALL_METADATA, CALL_TRAFFIC = 7 }; /* places of fields in a `Call` */
+
+#define NAMES(X) \
+    X(_asyncio_future_blocking) X(_begin_direct) X(call_of) X(conclude) X(_end_turn) X(goes_on) X(_greet) X(_metadata_head) X(_rest) \
+    X(_look_after_read) X(_too_long) X(_within) X(alone) X(args) \
+    X(call_soon) X(cancel) X(close) X(context) \
+    X(decode_result) X(decode_small) X(done) X(encode_call) X(task) X(exchange) X(expect) X(fail) X(heard) X(held) \
+    X(is_plain) X(is_timing) X(links) X(method) X(next_look) X(observation) X(received) X(reply_metadata) \
+    X(set_result) X(silent) X(target) X(tell) X(time) X(throw) X(value) X(watch) X(write)
+#define DECLARE(name) static PyObject *str_##name;
+NAMES(DECLARE)
+
+static PyObject *context_keyword, *alone_keyword, *empty_bytes;
+static PyObject *astuple, *enter_task, *leave_task, *register_task, *unregister_task, *count_weak, *make_carrier;
+static PyObject *current_call; /* the context variable */
+
+static uint32_t read32(const unsigned char *at) {
+    return (uint32_t)at[0] | (uint32_t)at[1] << 8 | (uint32_t)at[2] << 16 | (uint32_t)at[3] << 24;
+}
+
+static void write32(unsigned char *at, uint32_t value) {
+    for (int i = 0; i < 4; i++) at[i] = (unsigned char)(value >> 8 * i);
+}
+
+static PyObject *call2(PyObject *function, PyObject *first, PyObject *second) {
+    PyObject *arguments[] = {NULL, first, second};
+    return PyObject_Vectorcall(function, arguments + 1, 2 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+}
+
+#include "writes.h"
+#include "connection.h"
+#include "carriers.h"
+#include "requests.h"
+#include "replies.h"
+#include "reads.h"
+
+static PyObject *serving(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(none)) {
+    PyObject *value = NULL;
+    if (PyContextVar_Get(current_call, Py_None, &value) < 0) return NULL;
+    if (Py_TYPE(value) != &Served_Type) return value;
+    PyObject *call = Py_XNewRef(served_call((Served *)value));
+    if (call != NULL && ((Served *)value)->ended) { /* by somebody whom the handler has left running */
+        PyObject *exchange = PyObject_GetAttr(call, str_exchange);
+        if (exchange == NULL || PyObject_SetAttr(exchange, str_task, Py_None) < 0) Py_CLEAR(call);
+        Py_XDECREF(exchange);
+    }
+    Py_DECREF(value);
+    return call;
+}
+
+static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
+    static char *names[] = {"current_call", "make_carrier", NULL};
+    PyObject *variable, *make;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OO", names, &variable, &make)) return NULL;
+    Py_XSETREF(current_call, Py_NewRef(variable));
+    Py_XSETREF(make_carrier, Py_NewRef(make));
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef functions[] = {
+    {"serving", serving, METH_NOARGS, "The call that this code is serving, or None outside a handler."},
+    {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
+     "Say where the current call is kept, and how a carrier is made."},
+    {NULL},
+};
+
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "rpcfw._core.speedups.compiled",
+    .m_doc = "The compiled form of `plain`.",
+    .m_size = -1,
+    .m_methods = functions,
+};
+
+static PyObject *imported(const char *module, const char *name) {
+    PyObject *from = PyImport_ImportModule(module), *found = NULL;
+    if (from != NULL) found = PyObject_GetAttrString(from, name);
+    Py_XDECREF(from);
+    return found;
+}
+
+PyMODINIT_FUNC PyInit_compiled(void) {
+#define INTERN(name) \
+    if ((str_##name = PyUnicode_InternFromString(#name)) == NULL) return NULL;
+    NAMES(INTERN)
+    if ((context_keyword = PyTuple_Pack(1, str_context)) == NULL) return NULL;
+    if ((alone_keyword = PyTuple_Pack(1, str_alone)) == NULL) return NULL;
+    if ((empty_bytes = PyBytes_FromStringAndSize("", 0)) == NULL) return NULL;
+    if ((astuple = imported("msgspec.structs", "astuple")) == NULL) return NULL;
+    if ((enter_task = imported("asyncio.tasks", "_enter_task")) == NULL) return NULL;
+    if ((leave_task = imported("asyncio.tasks", "_leave_task")) == NULL) return NULL;
+    if ((register_task = imported("asyncio.tasks", "_register_task")) == NULL) return NULL;
+    if ((unregister_task = imported("asyncio.tasks", "_unregister_task")) == NULL) return NULL;
+    if ((count_weak = imported("weakref", "getweakrefcount")) == NULL) return NULL;
+    PyTypeObject *types[] = {&PollPause_Type, &Receiver_Type, &Joiner_Type,  &Counts_Type,   &CallCounts_Type, &Served_Type,
+                             &Relay_Type,     &Method_Type,   &Requests_Type,
+                             &Caller_Type, &Replies_Type, &Splitter_Type};
+    PyObject *module = PyModule_Create(&definition);
+    if (module == NULL) return NULL;
+    if (PyModule_AddIntMacro(module, AGREEMENT) < 0) {
+        Py_DECREF(module);
+        return NULL;
+    }
+    for (size_t i = 0; i < sizeof types / sizeof *types; i++)
+        if (PyModule_AddType(module, types[i]) < 0) {
+            Py_DECREF(module);
+            return NULL;
+        }
+    return module;
+}

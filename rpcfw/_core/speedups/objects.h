@@ -1,0 +1,62 @@
+/* What the types of the compiled core have in common. */
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+#include <structmember.h>
+
+/* The functions that the collector needs of a type. All objects that it holds stand in its fields from `first` to `last`. */
+#define HOLDS(Type, type, first, last)                                                                                  \
+    static int type##_traverse(Type *self, visitproc visit, void *arg) {                                                \
+        for (PyObject **each = (PyObject **)&self->first; each <= (PyObject **)&self->last; each++) Py_VISIT(*each);    \
+        return 0;                                                                                                       \
+    }                                                                                                                   \
+    static int type##_clear(Type *self) {                                                                               \
+        for (PyObject **each = (PyObject **)&self->first; each <= (PyObject **)&self->last; each++) Py_CLEAR(*each);    \
+        return 0;                                                                                                       \
+    }                                                                                                                   \
+    static void type##_dealloc(Type *self) {                                                                            \
+        PyObject_GC_UnTrack(self);                                                                                      \
+        type##_clear(self);                                                                                             \
+        Py_TYPE(self)->tp_free((PyObject *)self);                                                                       \
+    }
+
+/* Their places in such a type. */
+#define COLLECTED(Type, type)                                                                                           \
+    .tp_basicsize = sizeof(Type), .tp_dealloc = (destructor)type##_dealloc, .tp_traverse = (traverseproc)type##_traverse, \
+    .tp_clear = (inquiry)type##_clear
+
+/* A type that holds numbers only, for a Python class to derive from. */
+#define COUNTING(module, Type, type, methods)                                                                          \
+    static PyTypeObject Type##_Type = {                                                                                \
+        PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups." module "." #Type, .tp_doc = "See `plain." #Type "`.",   \
+        .tp_basicsize = sizeof(Type), .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE,                            \
+        .tp_new = PyType_GenericNew, .tp_members = type##_members, .tp_methods = methods}
+
+static inline PyObject *call_method(PyObject *self, PyObject *name) {
+    return PyObject_VectorcallMethod(name, &self, 1 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+}
+
+static inline PyObject *call_method1(PyObject *self, PyObject *name, PyObject *argument) {
+    PyObject *arguments[] = {self, argument};
+    return PyObject_VectorcallMethod(name, arguments, 2 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+}
+
+static inline int done(PyObject *result) { /* for calls whose result is of no interest */
+    if (result == NULL) return -1;
+    Py_DECREF(result);
+    return 0;
+}
+
+/* The exception that was raised, with its traceback: it is raised no more. */
+static inline PyObject *caught(void) {
+    PyObject *type, *error, *traceback;
+    PyErr_Fetch(&type, &error, &traceback);
+    PyErr_NormalizeException(&type, &error, &traceback);
+    if (traceback != NULL) PyException_SetTraceback(error, traceback);
+    Py_XDECREF(type);
+    Py_XDECREF(traceback);
+    return error;
+}

@@ -1,0 +1,387 @@
+/* Decodes messages that are dataclasses or pydantic models of numbers, text, lists and other such classes, in less time
+than by msgspec and pydantic.
+
+It takes what fits exactly. For anything else (a value that is to be converted, a field that is missing or unknown, an
+error) it leaves the whole message to the decoder that it was given, so that one alone says what is right. */
+
+#include "objects.h"
+
+enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32 };
+#define MAX_FIELDS 64
+#define MAX_DEPTH 100
+
+/* What may stand in one place of a message. */
+typedef struct Shape {
+    unsigned scalars;
+    struct Shape *item;      /* of a list */
+    PyTypeObject *cls;       /* of a dataclass or model */
+    Py_ssize_t count;        /* its fields */
+    PyObject **names;        /* interned */
+    const char **keys;       /* the same as they come */
+    Py_ssize_t *key_sizes;
+    struct Shape *fields;
+    PyObject *state;         /* what a pydantic model keeps beside its fields, by name; else NULL */
+} Shape;
+
+typedef struct {
+    PyObject_HEAD
+    vectorcallfunc vectorcall;
+    Shape shape;
+    PyObject *otherwise;
+} Decoder;
+
+typedef struct {
+    const unsigned char *at, *end;
+} Input;
+
+static PyObject *no_arguments;
+
+static void shape_free(Shape *shape) {
+    if (shape->item != NULL) {
+        shape_free(shape->item);
+        PyMem_Free(shape->item);
+    }
+    for (Py_ssize_t i = 0; i < shape->count; i++) {
+        Py_XDECREF(shape->names[i]);
+        shape_free(&shape->fields[i]);
+    }
+    PyMem_Free(shape->names);
+    PyMem_Free((void *)shape->keys);
+    PyMem_Free(shape->key_sizes);
+    PyMem_Free(shape->fields);
+    Py_XDECREF(shape->cls);
+    Py_XDECREF(shape->state);
+    memset(shape, 0, sizeof *shape);
+}
+
+/* From (scalars, item or None, class or None, ((name, shape), ...), state or None). */
+static int shape_read(Shape *shape, PyObject *from) {
+    PyObject *item, *cls, *fields, *state;
+    if (!PyArg_ParseTuple(from, "IOOO!O", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &state)) return -1;
+    if (state != Py_None) shape->state = Py_NewRef(state);
+    if (item != Py_None) {
+        shape->item = PyMem_Calloc(1, sizeof(Shape));
+        if (shape->item == NULL || shape_read(shape->item, item) < 0) return -1;
+    }
+    if (cls == Py_None) return 0;
+    Py_ssize_t count = PyTuple_GET_SIZE(fields);
+    if (!PyType_Check(cls) || count > MAX_FIELDS) {
+        PyErr_SetString(PyExc_TypeError, "a shape needs a class of at most 64 fields");
+        return -1;
+    }
+    shape->cls = (PyTypeObject *)Py_NewRef(cls);
+    shape->names = PyMem_Calloc((size_t)count + 1, sizeof(PyObject *));
+    shape->keys = PyMem_Calloc((size_t)count + 1, sizeof(char *));
+    shape->key_sizes = PyMem_Calloc((size_t)count + 1, sizeof(Py_ssize_t));
+    shape->fields = PyMem_Calloc((size_t)count + 1, sizeof(Shape));
+    if (shape->names == NULL || shape->keys == NULL || shape->key_sizes == NULL || shape->fields == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    for (Py_ssize_t i = 0; i < count; i++) {
+        PyObject *name, *field;
+        if (!PyArg_ParseTuple(PyTuple_GET_ITEM(fields, i), "UO", &name, &field)) return -1;
+        Py_INCREF(name);
+        PyUnicode_InternInPlace(&name);
+        shape->names[i] = name;
+        shape->count = i + 1;
+        shape->keys[i] = PyUnicode_AsUTF8AndSize(name, &shape->key_sizes[i]);
+        if (shape->keys[i] == NULL || shape_read(&shape->fields[i], field) < 0) return -1;
+    }
+    return 0;
+}
+
+static int shape_traverse(Shape *shape, visitproc visit, void *arg) {
+    Py_VISIT((PyObject *)shape->cls);
+    if (shape->item != NULL) {
+        int status = shape_traverse(shape->item, visit, arg);
+        if (status) return status;
+    }
+    for (Py_ssize_t i = 0; i < shape->count; i++) {
+        int status = shape_traverse(&shape->fields[i], visit, arg);
+        if (status) return status;
+    }
+    return 0;
+}
+
+/* A number of `size` bytes. The caller has looked that they are there. */
+static uint64_t take(Input *in, int size) {
+    uint64_t value = 0;
+    while (size--) value = value << 8 | *in->at++;
+    return value;
+}
+
+static int has(const Input *in, uint64_t size) { return (uint64_t)(in->end - in->at) >= size; }
+
+/* The length of what begins with `head`, if it is of this kind: its short form, and the first of its long ones. */
+static int length(Input *in, unsigned head, unsigned brief, unsigned mask, unsigned first, int sizes, uint64_t *to) {
+    if ((head & ~mask) == brief) {
+        *to = head & mask;
+        return 1;
+    }
+    if (first == 0 || head < first || head >= first + (unsigned)sizes) return 0;
+    int size = (sizes == 3 ? 1 : 2) << (head - first);
+    if (!has(in, (uint64_t)size)) return 0;
+    *to = take(in, size);
+    return 1;
+}
+
+static PyObject *text(const unsigned char *at, Py_ssize_t size) {
+    uint64_t all = 0, eight;
+    Py_ssize_t i = 0;
+    for (; i + 8 <= size; i += 8) {
+        memcpy(&eight, at + i, 8);
+        all |= eight;
+    }
+    for (; i < size; i++) all |= at[i];
+    if (all & 0x8080808080808080) return PyUnicode_DecodeUTF8((const char *)at, size, NULL);
+    PyObject *result = PyUnicode_New(size, 127);
+    if (result != NULL) memcpy(PyUnicode_1BYTE_DATA(result), at, (size_t)size);
+    return result;
+}
+
+static PyObject *decoded(Input *in, const Shape *shape, int depth);
+
+/* Give a new model what it keeps beside its fields: None, or a set of its own. */
+static int add_state(PyObject *record, PyObject *state) {
+    PyObject *name, *value;
+    int status = 0;
+    for (Py_ssize_t at = 0; status == 0 && PyDict_Next(state, &at, &name, &value);) {
+        value = PySet_Check(value) ? PySet_New(value) : Py_NewRef(value);
+        status = value == NULL ? -1 : PyObject_GenericSetAttr(record, name, value);
+        Py_XDECREF(value);
+    }
+    return status;
+}
+
+static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, int depth) {
+    if (count != (uint64_t)shape->count) return NULL;
+    /* not by `tp_alloc`: this way its fields are in the object and not in a dict, which is quicker to make and to read */
+    PyObject *record = PyBaseObject_Type.tp_new(shape->cls, no_arguments, NULL);
+    if (record == NULL) return NULL;
+    uint64_t seen = 0;
+    for (Py_ssize_t place = 0; count--; place++) {
+        uint64_t size;
+        if (!has(in, 1)) goto unfit;
+        unsigned head = *in->at++;
+        if (!length(in, head, 0xA0, 0x1F, 0xD9, 3, &size) || !has(in, size)) goto unfit;
+        const char *key = (const char *)in->at;
+        if (shape->key_sizes[place] != (Py_ssize_t)size || memcmp(shape->keys[place], key, size) != 0) {
+            if (shape->state != NULL) goto unfit; /* a model has its fields in order */
+            for (place = 0; place < shape->count; place++) /* another order than that of the class */
+                if (shape->key_sizes[place] == (Py_ssize_t)size && memcmp(shape->keys[place], key, size) == 0) break;
+            if (place == shape->count) goto unfit;
+        }
+        in->at += size;
+        PyObject *value = decoded(in, &shape->fields[place], depth + 1);
+        if (value == NULL) goto unfit;
+        int status = PyObject_GenericSetAttr(record, shape->names[place], value);
+        Py_DECREF(value);
+        if (status < 0) goto unfit;
+        seen |= (uint64_t)1 << place;
+        if (count && place + 1 == shape->count) place = -1;
+    }
+    if (shape->state != NULL && add_state(record, shape->state) < 0) goto unfit;
+    if (shape->count == MAX_FIELDS ? seen == UINT64_MAX : seen == ((uint64_t)1 << shape->count) - 1) return record;
+unfit:
+    Py_DECREF(record);
+    return NULL;
+}
+
+/* The next value, or NULL where it does not fit exactly, with or without an exception. */
+static PyObject *decoded(Input *in, const Shape *shape, int depth) {
+    if (!has(in, 1) || depth > MAX_DEPTH) return NULL;
+    unsigned head = *in->at++, scalars = shape->scalars;
+    uint64_t size;
+    if (shape->cls != NULL && length(in, head, 0x80, 0x0F, 0xDE, 2, &size))
+        return decoded_record(in, shape, size, depth);
+    if (scalars & TEXT && length(in, head, 0xA0, 0x1F, 0xD9, 3, &size)) {
+        if (!has(in, size)) return NULL;
+        const unsigned char *at = in->at;
+        in->at += size;
+        return text(at, (Py_ssize_t)size);
+    }
+    if (shape->item != NULL && length(in, head, 0x90, 0x0F, 0xDC, 2, &size)) {
+        if (!has(in, size)) return NULL; /* each takes at least a byte */
+        PyObject *list = PyList_New((Py_ssize_t)size);
+        for (Py_ssize_t i = 0; list != NULL && i < (Py_ssize_t)size; i++) {
+            PyObject *item = decoded(in, shape->item, depth + 1);
+            if (item == NULL)
+                Py_CLEAR(list);
+            else
+                PyList_SET_ITEM(list, i, item);
+        }
+        return list;
+    }
+    if (scalars & BYTES && length(in, head, 0x100, 0, 0xC4, 3, &size)) {
+        if (!has(in, size)) return NULL;
+        in->at += size;
+        return PyBytes_FromStringAndSize((const char *)in->at - size, (Py_ssize_t)size);
+    }
+    if (head == 0xC0) return scalars & NONE ? Py_NewRef(Py_None) : NULL;
+    if (head == 0xC2 || head == 0xC3) return scalars & BOOL ? PyBool_FromLong(head == 0xC3) : NULL;
+    if (head == 0xCB) {
+        if (!(scalars & FLOAT) || !has(in, 8)) return NULL;
+        uint64_t bits = take(in, 8);
+        double value;
+        memcpy(&value, &bits, 8);
+        return PyFloat_FromDouble(value);
+    }
+    if (head == 0xCF) {
+        if (!(scalars & INT) || !has(in, 8)) return NULL;
+        return PyLong_FromUnsignedLongLong(take(in, 8));
+    }
+    int64_t number;
+    if (head <= 0x7F)
+        number = head;
+    else if (head >= 0xE0)
+        number = (int64_t)head - 256;
+    else if (head >= 0xCC && head <= 0xCE) {
+        int bytes = 1 << (head - 0xCC);
+        if (!has(in, (uint64_t)bytes)) return NULL;
+        number = (int64_t)take(in, bytes);
+    } else if (head >= 0xD0 && head <= 0xD3) {
+        int bytes = 1 << (head - 0xD0);
+        if (!has(in, (uint64_t)bytes)) return NULL;
+        uint64_t bits = take(in, bytes);
+        number = bytes == 1 ? (int8_t)bits : bytes == 2 ? (int16_t)bits : bytes == 4 ? (int32_t)bits : (int64_t)bits;
+    } else
+        return NULL;
+    return scalars & INT ? PyLong_FromLongLong(number) : NULL;
+}
+
+static PyObject *decoder_call(PyObject *callable, PyObject *const *arguments, size_t flags, PyObject *names) {
+    Decoder *self = (Decoder *)callable;
+    if (PyVectorcall_NARGS(flags) == 1 && names == NULL && PyBytes_CheckExact(arguments[0])) {
+        const unsigned char *start = (const unsigned char *)PyBytes_AS_STRING(arguments[0]);
+        Input in = {start, start + PyBytes_GET_SIZE(arguments[0])};
+        PyObject *message = decoded(&in, &self->shape, 0);
+        if (message != NULL && in.at == in.end) return message;
+        Py_XDECREF(message);
+        if (PyErr_Occurred()) {
+            if (!PyErr_ExceptionMatches(PyExc_Exception)) return NULL;
+            PyErr_Clear();
+        }
+    }
+    return PyObject_Vectorcall(self->otherwise, arguments, flags, names);
+}
+
+static PyObject *decoder_new(PyTypeObject *type, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"shape", "otherwise", NULL};
+    PyObject *shape, *otherwise;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O!O", names, &PyTuple_Type, &shape, &otherwise)) return NULL;
+    Decoder *self = (Decoder *)type->tp_alloc(type, 0);
+    if (self == NULL) return NULL;
+    self->vectorcall = decoder_call;
+    self->otherwise = Py_NewRef(otherwise);
+    if (shape_read(&self->shape, shape) < 0) Py_CLEAR(self);
+    return (PyObject *)self;
+}
+
+static int decoder_traverse(Decoder *self, visitproc visit, void *arg) {
+    Py_VISIT(self->otherwise);
+    return shape_traverse(&self->shape, visit, arg);
+}
+
+static int decoder_clear(Decoder *self) {
+    Py_CLEAR(self->otherwise);
+    return 0;
+}
+
+static void decoder_dealloc(Decoder *self) {
+    PyObject_GC_UnTrack(self);
+    decoder_clear(self);
+    shape_free(&self->shape);
+    Py_TYPE(self)->tp_free((PyObject *)self);
+}
+
+static PyMemberDef decoder_members[] = {
+    {"otherwise", T_OBJECT, offsetof(Decoder, otherwise), READONLY, "Decodes what does not fit exactly."},
+    {NULL},
+};
+
+static PyTypeObject Decoder_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.records.Decoder",
+    .tp_doc = "Decodes messages of one shape.",
+    .tp_basicsize = sizeof(Decoder),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
+    .tp_new = decoder_new,
+    .tp_dealloc = (destructor)decoder_dealloc,
+    .tp_traverse = (traverseproc)decoder_traverse,
+    .tp_clear = (inquiry)decoder_clear,
+    .tp_vectorcall_offset = offsetof(Decoder, vectorcall),
+    .tp_call = PyVectorcall_Call,
+    .tp_members = decoder_members,
+};
+
+/* ------------------------------------------------------------------------------------------------ encoders */
+
+/* (class of the record, encode, arguments): a tuple of arguments as a record. */
+static PyObject *encode_arguments(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 3 || !PyTuple_CheckExact(given[2]))
+        return PyErr_Format(PyExc_TypeError, "an encoder of arguments takes a tuple");
+    PyObject *record = PyObject_Call(given[0], given[2], NULL);
+    if (record == NULL) return NULL;
+    PyObject *encoded = PyObject_CallOneArg(given[1], record);
+    Py_DECREF(record);
+    return encoded;
+}
+
+/* Whether a value is of the class, and each item of its list of the class of rows. */
+static int has_rows(PyObject *cls, PyObject *get, PyObject *row, PyObject *value) {
+    if ((PyObject *)Py_TYPE(value) != cls) return 0;
+    PyObject *rows = PyObject_CallOneArg(get, value);
+    if (rows == NULL) {
+        if (!PyErr_ExceptionMatches(PyExc_AttributeError)) return -1;
+        PyErr_Clear(); /* the field is not set */
+        return 1;
+    }
+    int fits = PyList_CheckExact(rows);
+    for (Py_ssize_t i = 0; fits && i < PyList_GET_SIZE(rows); i++)
+        fits = (PyObject *)Py_TYPE(PyList_GET_ITEM(rows, i)) == row;
+    Py_DECREF(rows);
+    return fits;
+}
+
+/* (class, get, class of rows, encode, otherwise, value): by `encode` if all objects are of the declared classes. */
+static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 6) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
+    int fits = has_rows(given[0], given[1], given[2], given[5]);
+    return fits < 0 ? NULL : PyObject_CallOneArg(given[fits ? 3 : 4], given[5]);
+}
+
+/* (names of fields by class, otherwise, model): the dict of a model that has only these, in this order. */
+static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "fields are of one model");
+    PyObject *name, *names = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[2]));
+    PyObject *fields = names == NULL ? NULL : PyObject_GenericGetDict(given[2], NULL);
+    if (fields != NULL) {
+        Py_ssize_t at = 0, fitting = 0, all = PyTuple_GET_SIZE(names);
+        while (fitting < all && PyDict_Next(fields, &at, &name, NULL) && name == PyTuple_GET_ITEM(names, fitting)) fitting++;
+        if (fitting == all && all == PyDict_GET_SIZE(fields)) return fields;
+        Py_DECREF(fields);
+    }
+    return PyErr_Occurred() ? NULL : PyObject_CallOneArg(given[1], given[2]);
+}
+
+static PyMethodDef functions[] = {
+    {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},
+    {"encode_rows", (PyCFunction)encode_rows, METH_FASTCALL, "Encode a message with a list of rows."},
+    {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "The fields of a pydantic model, as a dict."},
+    {NULL},
+};
+
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "rpcfw._core.speedups.records",
+    .m_doc = "Decodes and encodes dataclasses and pydantic models.",
+    .m_size = -1,
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit_records(void) {
+    if ((no_arguments = PyTuple_New(0)) == NULL) return NULL;
+    PyObject *module = PyModule_Create(&definition);
+    if (module != NULL && PyModule_AddType(module, &Decoder_Type) < 0) Py_CLEAR(module);
+    return module;
+}

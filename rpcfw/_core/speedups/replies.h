@@ -1,0 +1,238 @@
+/* A client's plain calls, from their requests to their replies. Part of `compiled.c`. */
+
+/* How one method is called at one server. */
+typedef struct {
+    PyObject *spec, *codec, *encode, *decode, *decode_small, *is_plain, *number;
+} Bound;
+
+#define BOUND 16
+
+/* The base of a client's connection: it begins plain calls, and ends them when their replies come. */
+typedef struct {
+    PyObject_HEAD
+    PyObject *pending, *methods, *heads, *session, *deadlines, *create_future, *encoded;
+    PyObject *next_stream;
+    Bound bound[BOUND];
+    Py_ssize_t look_at;
+    double quiet_s, idle_since;
+} Caller;
+
+HOLDS(Caller, caller, pending, bound[BOUND - 1].number)
+
+/* How a method is called: from the last ones, or as Python has found it. NULL without an error if it has not yet. */
+static Bound *caller_bound(Caller *self, PyObject *spec) {
+    Bound *bound = &self->bound[((uintptr_t)spec >> 4) % BOUND];
+    if (bound->spec == spec) return bound;
+    PyObject *found = PyDict_GetItemWithError(self->methods, spec);
+    if (found == NULL) return NULL;
+    PyObject *codec = PyTuple_GET_ITEM(found, 1);
+    Py_CLEAR(bound->spec); /* until all is there */
+    Py_CLEAR(bound->is_plain);
+    Py_XSETREF(bound->number, Py_NewRef(PyTuple_GET_ITEM(found, 0)));
+    Py_XSETREF(bound->codec, Py_NewRef(codec));
+    PyObject *names[] = {str_encode_call, str_decode_result, str_decode_small, str_is_plain};
+    PyObject **places[] = {&bound->encode, &bound->decode, &bound->decode_small, &bound->is_plain};
+    for (int i = 0; i < 4; i++) {
+        PyObject *value = PyObject_GetAttr(codec, names[i]);
+        if (value == NULL) return NULL;
+        Py_XSETREF(*places[i], value);
+    }
+    bound->spec = Py_NewRef(spec);
+    return bound;
+}
+
+/* Begin a call: its future, or None if there is more to it, with what was encoded left in `_encoded`. */
+static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize_t count) {
+    if (count != 2) return PyErr_Format(PyExc_TypeError, "begin takes a call and the time");
+    PyObject *call = arguments[0], *fields = NULL, *body = NULL, *future = NULL, *head = NULL, *key = NULL, *entry = NULL;
+    double now = PyFloat_AsDouble(arguments[1]), until;
+    Py_ssize_t stream = PyLong_AsSsize_t(self->next_stream);
+    if (stream >= self->look_at || (self->encoded != NULL && self->encoded != Py_None)) Py_RETURN_NONE;
+    Joiner *writer = writer_of(self->session);
+    if (writer == NULL) return NULL;
+    if (now - ((Receiver *)self->session)->heard_at > self->quiet_s) Py_RETURN_NONE;
+    if ((fields = PyObject_CallOneArg(astuple, call)) == NULL) goto error;
+    PyObject *deadline = PyTuple_GET_ITEM(fields, CALL_DEADLINE), *metadata = PyTuple_GET_ITEM(fields, CALL_METADATA);
+    Bound *bound = caller_bound(self, PyTuple_GET_ITEM(fields, CALL_METHOD));
+    if (bound == NULL) {
+        if (PyErr_Occurred()) goto error;
+        goto unusual;
+    }
+    if (bound->is_plain != Py_True || PyTuple_GET_ITEM(fields, CALL_TRAFFIC) != Py_None) goto unusual;
+    until = PyFloat_AsDouble(deadline);
+    if (until == -1.0 && PyErr_Occurred()) goto error;
+    uint32_t ticks = 0;
+    if (!Py_IS_INFINITY(until)) {
+        double left = (until - now) * TICKS_PER_S;
+        if (left < 1 || left >= 4294967295.0) goto unusual;
+        ticks = (uint32_t)left;
+    }
+    if (PyBytes_GET_SIZE(metadata)) {
+        head = Py_XNewRef(PyDict_GetItemWithError(self->heads, metadata));
+        if (head == NULL && (PyErr_Occurred() || (head = call_method1((PyObject *)self, str__metadata_head, call)) == NULL)) {
+            if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
+            PyErr_Clear(); /* it is raised again where the error is told */
+            goto unusual;
+        }
+    }
+    if ((body = PyObject_CallOneArg(bound->encode, PyTuple_GET_ITEM(fields, CALL_ARGUMENTS))) == NULL) {
+        if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
+        PyErr_Clear(); /* it is encoded once more where the error is told */
+        goto unusual;
+    }
+    if (!PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head)) > SMALL_BYTES) {
+        Py_XSETREF(self->encoded, Py_NewRef(body));
+        goto unusual;
+    }
+    if ((future = PyObject_CallNoArgs(self->create_future)) == NULL) goto error;
+    key = Py_NewRef(self->next_stream);
+    entry = PyTuple_Pack(3, future, bound->codec, call);
+    PyObject *next = PyLong_FromSsize_t(stream + 1);
+    if (next == NULL) goto error;
+    Py_SETREF(self->next_stream, next);
+    if (entry == NULL || PyDict_SetItem(self->pending, key, entry) < 0) goto error;
+    if (ticks) {
+        PyObject *look = PyObject_GetAttr(self->deadlines, str_next_look);
+        if (look == NULL) goto error;
+        int is_first = until < PyFloat_AsDouble(look);
+        Py_DECREF(look);
+        if (is_first && done(call_method1(self->deadlines, str_watch, deadline)) < 0) goto error;
+    }
+    if (joiner_send(writer, REQUEST, END | (head == NULL ? 0 : METADATA),
+                    (unsigned)PyLong_AsUnsignedLong(bound->number), (uint32_t)stream, ticks, head,
+                    body) < 0)
+        goto error;
+    goto end;
+unusual:
+    Py_XSETREF(future, Py_NewRef(Py_None));
+    goto end;
+error:
+    Py_CLEAR(future);
+end:
+    Py_XDECREF(fields);
+    Py_XDECREF(head);
+    Py_XDECREF(body);
+    Py_XDECREF(key);
+    Py_XDECREF(entry);
+    return future;
+}
+
+/* Take a plain result. Returns 1 if it is none, and nothing was done. */
+static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char *body, Py_ssize_t size) {
+    if (flags != END) return 1;
+    PyObject *key = PyLong_FromUnsignedLong(stream);
+    if (key == NULL) return -1;
+    PyObject *pending = Py_XNewRef(PyDict_GetItemWithError(self->pending, key)), *data = NULL, *result = NULL;
+    int status = 1;
+    if (pending == NULL) {
+        status = PyErr_Occurred() ? -1 : 0; /* the caller has given up */
+        goto end;
+    }
+    PyObject *codec = PyTuple_GET_ITEM(pending, 1), *spec = PyObject_GetAttr(PyTuple_GET_ITEM(pending, 2), str_method);
+    if (spec == NULL) {
+        status = -1;
+        goto end;
+    }
+    Bound *bound = &self->bound[((uintptr_t)spec >> 4) % BOUND];
+    Py_DECREF(spec);
+    if (bound->codec != codec || bound->is_plain != Py_True) goto end;
+    status = -1;
+    if ((data = PyBytes_FromStringAndSize(body, size)) == NULL) goto end;
+    result = PyObject_CallOneArg(size <= GUARDED_BYTES ? bound->decode_small : bound->decode, data);
+    if (result == NULL) {
+        if (PyErr_ExceptionMatches(PyExc_Exception)) { /* it is decoded once more where the error is told */
+            PyErr_Clear();
+            status = 1;
+        }
+        goto end;
+    }
+    if (PyDict_DelItem(self->pending, key) < 0) goto end;
+    PyObject *future = PyTuple_GET_ITEM(pending, 0);
+    if (done(call_method1(future, str_set_result, result)) < 0) {
+        PyObject *type, *error, *traceback;
+        PyErr_Fetch(&type, &error, &traceback);
+        PyObject *is_done = call_method(future, str_done);
+        int expected = is_done == Py_True; /* as it is when its caller has just been cancelled */
+        Py_XDECREF(is_done);
+        if (!expected) {
+            PyErr_Restore(type, error, traceback);
+            goto end;
+        }
+        Py_XDECREF(type);
+        Py_XDECREF(error);
+        Py_XDECREF(traceback);
+    }
+    status = 0;
+    if (PyDict_GET_SIZE(self->pending) == 0) { /* it may be closed now where it takes no more calls */
+        self->idle_since = ((Receiver *)self->session)->heard_at;
+        if (self->look_at == 0) status = done(call_method((PyObject *)self, str__rest));
+    }
+end:
+    Py_DECREF(key);
+    Py_XDECREF(pending);
+    Py_XDECREF(data);
+    Py_XDECREF(result);
+    return status;
+}
+
+static PyMemberDef caller_members[] = {
+    {"_pending", T_OBJECT_EX, offsetof(Caller, pending), 0, NULL},
+    {"_methods", T_OBJECT_EX, offsetof(Caller, methods), 0, NULL},
+    {"_heads", T_OBJECT_EX, offsetof(Caller, heads), 0, NULL},
+    {"session", T_OBJECT_EX, offsetof(Caller, session), 0, NULL},
+    {"_deadlines", T_OBJECT_EX, offsetof(Caller, deadlines), 0, NULL},
+    {"_create_future", T_OBJECT_EX, offsetof(Caller, create_future), 0, NULL},
+    {"_encoded", T_OBJECT, offsetof(Caller, encoded), 0, NULL},
+    {"next_stream", T_OBJECT_EX, offsetof(Caller, next_stream), 0, NULL},
+    {"_look_at", T_PYSSIZET, offsetof(Caller, look_at), 0, NULL},
+    {"_quiet_s", T_DOUBLE, offsetof(Caller, quiet_s), 0, NULL},
+    {"_idle_since", T_DOUBLE, offsetof(Caller, idle_since), 0, NULL},
+    {NULL},
+};
+
+static PyMethodDef caller_methods[] = {
+    {"begin", (PyCFunction)(void (*)(void))caller_begin, METH_FASTCALL, "See `plain.Caller`."},
+    {NULL},
+};
+
+static PyTypeObject Caller_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Caller",
+    .tp_doc = "See `plain.Caller`.",
+    COLLECTED(Caller, caller),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_members = caller_members,
+    .tp_methods = caller_methods,
+};
+
+/* The handler of REPLY frames: a caller, and its own function for what is unusual. */
+typedef struct {
+    PyObject_HEAD
+    Caller *caller;
+    PyObject *fallback;
+} Replies;
+
+HOLDS(Replies, replies, caller, fallback)
+
+static int replies_init(Replies *self, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"caller", "fallback", NULL};
+    PyObject *caller, *fallback;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O!O", names, &Caller_Type, &caller, &fallback)) return -1;
+    Py_XSETREF(self->caller, (Caller *)Py_NewRef(caller));
+    Py_XSETREF(self->fallback, Py_NewRef(fallback));
+    return 0;
+}
+
+static PyObject *replies_call(Replies *self, PyObject *args, PyObject *keywords) {
+    return PyObject_Call(self->fallback, args, keywords);
+}
+
+static PyTypeObject Replies_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Replies",
+    .tp_doc = "A handler of REPLY frames that takes plain results itself.",
+    COLLECTED(Replies, replies),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)replies_init,
+    .tp_call = (ternaryfunc)replies_call,
+};

@@ -1,0 +1,429 @@
+/* A server's plain requests, from their frames to their replies. Part of `compiled.c`. */
+
+HOLDS(Method, method, entry, idle)
+
+static int method_init(Method *self, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"entry", "decode", "function", "handler", "encode", "path", NULL};
+    PyObject *entry, *decode, *function, *handler, *encode, *path;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOOU", names, &entry, &decode, &function, &handler, &encode,
+                                     &path))
+        return -1;
+    method_clear(self);
+    self->entry = Py_NewRef(entry);
+    self->decode = Py_NewRef(decode);
+    self->function = function == Py_None ? NULL : Py_NewRef(function);
+    self->handler = Py_NewRef(handler);
+    self->encode = Py_NewRef(encode);
+    self->path = Py_NewRef(path);
+    return 0;
+}
+
+/* A task without a handler is not among `asyncio.all_tasks()`: programs wait for those, and cancel them. While it has
+   one that has not waited, it is there as the current task; see `carrier.py`. */
+static int relay_hide(Relay *self) {
+    if (self->hidden) return 0;
+    self->hidden = 1;
+    if (done(PyObject_CallOneArg(unregister_task, self->task)) < 0) return -1;
+    self->weak = weak_references(self->task);
+    return self->weak < 0 ? -1 : 0;
+}
+
+/* The carrier for the next handler. Its owner is the caller now. */
+static Relay *method_relay(Method *self, PyObject *loop) {
+    Relay *relay = self->idle;
+    self->idle = NULL;
+    if (relay != NULL && relay->loop == loop && !relay->retired && !relay->used) return relay;
+    Py_XDECREF(relay);
+    relay = PyObject_GC_New(Relay, &Relay_Type);
+    if (relay == NULL) return NULL;
+    memset((char *)relay + sizeof(PyObject), 0, sizeof(Relay) - sizeof(PyObject));
+    relay->loop = Py_NewRef(loop);
+    PyObject_GC_Track(relay);
+    PyObject *arguments[] = {NULL, (PyObject *)relay, loop, self->path};
+    relay->task = PyObject_Vectorcall(make_carrier, arguments + 1, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    if (relay->task == NULL || (relay->weak = weak_references(relay->task)) < 0) {
+        Py_DECREF(relay);
+        return NULL;
+    }
+    return relay;
+}
+
+/* Let go of a carrier that somebody has kept: it ends, as they may be waiting for that. */
+static int relay_retire(Relay *self) {
+    self->retired = 1;
+    return relay_hide(self) < 0 ? -1 : self->wakeup != NULL ? relay_wake(self) : 0;
+}
+
+static PyTypeObject Method_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Method",
+    .tp_doc = "A method whose plain calls are run here.",
+    COLLECTED(Method, method),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)method_init,
+};
+
+HOLDS(Requests, requests, connection, metadata)
+
+static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
+    static char *names[] = {"connection", "unusual", "fallback",    "session", "exchanges", "methods",
+                            "loop",       "counts",  "max_streams", "looking", "counters",  "skips_served",
+                            "max_metadata", "clock", NULL};
+    PyObject *connection, *unusual, *fallback, *session, *exchanges, *methods, *loop, *counts, *looking, *counters;
+    PyObject *skips_served, *clock;
+    Py_ssize_t max_streams, max_metadata;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnO", names, &connection, &unusual, &fallback,
+                                     &Receiver_Type, &session, &PyDict_Type, &exchanges, &PyList_Type, &methods, &loop,
+                                     &Counts_Type, &counts, &max_streams, &looking, &counters, &skips_served,
+                                     &max_metadata, &clock))
+        return -1;
+    requests_clear(self);
+    self->connection = Py_NewRef(connection);
+    self->unusual = Py_NewRef(unusual);
+    self->fallback = Py_NewRef(fallback);
+    self->session = (Receiver *)Py_NewRef(session);
+    self->exchanges = Py_NewRef(exchanges);
+    self->methods = Py_NewRef(methods);
+    self->loop = Py_NewRef(loop);
+    self->counts = (Counts *)Py_NewRef(counts);
+    self->max_streams = max_streams;
+    self->max_metadata = max_metadata;
+    self->last = -Py_HUGE_VAL;
+    if (looking != Py_None) self->looking = Py_NewRef(looking);
+    if (counters != Py_None) self->counters = Py_NewRef(counters);
+    self->clock = Py_NewRef(clock);
+    if (skips_served != Py_None) self->skips_served = Py_NewRef(skips_served);
+    return 0;
+}
+
+/* The time by which calls are counted; -1 for an error. */
+static double requests_now(Requests *self) {
+    PyObject *now = PyObject_CallNoArgs(self->clock);
+    double result = now == NULL ? -1 : PyFloat_AsDouble(now);
+    Py_XDECREF(now);
+    return result;
+}
+
+/* Whether the exchange of a call, which somebody has seen, asks for more than a plain reply; -1 for an error. */
+static int is_unusual(Served *self) {
+    PyObject *exchange = served_exchange(self);
+    if (exchange == NULL) return -1;
+    PyObject *names[] = {str_reply_metadata, str_observation, str_silent, str_held};
+    int unusual = 0;
+    for (int i = 0; i < 4 && !unusual; i++) {
+        PyObject *value = PyObject_GetAttr(exchange, names[i]);
+        unusual = value == NULL ? -1 : i < 2 ? value != Py_None : PyObject_IsTrue(value);
+        Py_XDECREF(value);
+    }
+    if (!unusual && PyObject_SetAttr(exchange, str_task, Py_None) < 0) unusual = -1; /* it has ended */
+    Py_DECREF(exchange);
+    return unusual;
+}
+
+/* A handler has ended, or failed: tell the client. Takes over `result`. A call that had to wait is registered. */
+static int served_end(Served *self, PySendResult status, PyObject *result) {
+    Requests *requests = self->requests;
+    int waited = self->task != NULL, unusual = status == PYGEN_ERROR;
+    PyObject *error = NULL, *body = NULL;
+    if (!unusual) {
+        body = PyObject_CallOneArg(self->method->encode, result);
+        if (body == NULL) {
+            if (!PyErr_ExceptionMatches(PyExc_Exception)) goto failed;
+            PyErr_Clear(); /* it is encoded once more where the error is told */
+        }
+        unusual = body == NULL || !PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) >= COPIED_BYTES;
+        if (!unusual && self->call != NULL) unusual = is_unusual(self);
+        int sent = unusual ? 0 : joiner_send(requests->session->writer, REPLY, END, 0, self->stream, 0, NULL, body);
+        if (!unusual && sent == 0 && self->counter != NULL) {
+            double took_s = requests_now(requests) - self->began;
+            if (PyErr_Occurred())
+                sent = -1;
+            else if (!count_reply(self->counter, took_s, PyBytes_GET_SIZE(body)))
+                sent = done(PyObject_CallMethod(requests->looking, "succeeded", "Od", self->counter, took_s));
+        }
+        if (unusual < 0 || sent < 0) goto failed;
+    } else
+        error = caught();
+    if (!unusual) {
+        Py_DECREF(result);
+        Py_DECREF(body);
+        self->ended = 1;
+        requests->counts->served++;
+        requests->counts->running--;
+        if (!waited) return 0;
+        PyObject *stream = PyLong_FromUnsignedLong(self->stream);
+        if (stream == NULL) return -1;
+        Py_CLEAR(self->task);
+        int status = PyDict_DelItem(requests->exchanges, stream);
+        Py_DECREF(stream);
+        if (status == 0 && PyDict_GET_SIZE(requests->exchanges) == 0)
+            status = done(call_method(requests->connection, str__rest));
+        return status;
+    }
+    PyObject *call = served_call(self), *began = Py_BuildValue("dn", self->began, self->size);
+    if (call == NULL || began == NULL) {
+        Py_XDECREF(began);
+        goto failed;
+    }
+    PyObject *arguments[] = {requests->unusual,
+                             self->method->entry,
+                             call,
+                             result == NULL ? Py_None : result,
+                             body == NULL ? Py_None : body,
+                             error == NULL ? Py_None : error,
+                             began};
+    int ended = done(PyObject_VectorcallMethod(str_conclude, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
+    self->ended = 1;
+    Py_DECREF(began);
+    Py_CLEAR(self->task);
+    Py_XDECREF(result);
+    Py_XDECREF(body);
+    Py_XDECREF(error);
+    return ended;
+failed:
+    Py_XDECREF(result);
+    Py_XDECREF(body);
+    Py_XDECREF(error);
+    return -1;
+}
+
+/* The handler waits, for `yielded`, which is taken over: its carrier goes on with it. */
+static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyObject *awaitable,
+                              PyObject *yielded) {
+    served->task = Py_NewRef(relay->task);
+    PyObject *call = served_call(served);
+    PyObject *arguments[] = {self->unusual, call, relay->task};
+    if (call == NULL || done(PyObject_VectorcallMethod(str_goes_on, arguments, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET,
+                                                       NULL)) < 0) {
+        Py_DECREF(yielded);
+        return -1;
+    }
+    relay->awaitable = Py_NewRef(awaitable);
+    relay->served = (Served *)Py_NewRef((PyObject *)served);
+    relay->yielded = yielded;
+    if (relay->hidden && done(PyObject_CallOneArg(register_task, relay->task)) < 0) return -1;
+    relay->hidden = 0;
+    if (relay->wakeup == NULL) return relay_hold(relay); /* its first step is yet to come */
+    relay->at_once = 1;
+    int status = relay_wake(relay);
+    relay->at_once = 0;
+    return status;
+}
+
+/* Tell observers that a call begins, in the context of its handler, unless they need not know. */
+static int requests_tell(Requests *self, Served *served, PyObject *context) {
+    PyObject *skips = PyObject_CallOneArg(self->skips_served, served->metadata);
+    int is_skipped = skips == Py_True;
+    Py_XDECREF(skips);
+    if (is_skipped) return 0;
+    if (skips == NULL) {
+        if (!PyErr_ExceptionMatches(PyExc_Exception)) return -1; /* such as a KeyboardInterrupt */
+        PyErr_Clear(); /* it fails again where errors of observers are logged */
+    }
+    PyObject *call = served_call(served), *size = PyLong_FromSsize_t(served->size);
+    PyObject *arguments[] = {self->unusual, call, size, context};
+    int status = -1;
+    if (call != NULL && size != NULL)
+        status = done(PyObject_VectorcallMethod(str_tell, arguments, 4 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
+    Py_XDECREF(size);
+    return status;
+}
+
+/* Run the handler, now, until it ends or waits. */
+static int requests_run(Requests *self, Method *method, Relay *relay, Served *served) {
+    PyObject *result = NULL, *awaitable = NULL, *task = relay->task;
+    Py_ssize_t references = Py_REFCNT(task) - 1; /* without the one for being the current task */
+    PyObject *context = PyContext_CopyCurrent();
+    if (context == NULL || PyContext_Enter(context) < 0) {
+        Py_XDECREF(context);
+        return -1;
+    }
+    Py_XSETREF(relay->context, Py_NewRef(context));
+    PySendResult status = PYGEN_ERROR;
+    relay->runs = 1;
+    PyObject *token = PyContextVar_Set(current_call, (PyObject *)served);
+    if (token != NULL && self->skips_served != NULL && requests_tell(self, served, context) < 0) Py_CLEAR(token);
+    if (token != NULL) {
+        Py_DECREF(token);
+        if (method->function != NULL)
+            awaitable = PyObject_Call(method->function, served->arguments, NULL);
+        else {
+            PyObject *call = served_call(served);
+            awaitable = call == NULL ? NULL : PyObject_CallOneArg(method->handler, call);
+        }
+    }
+    if (awaitable != NULL && !PyCoro_CheckExact(awaitable)) {
+        PyAsyncMethods *as_async = Py_TYPE(awaitable)->tp_as_async;
+        if (as_async == NULL || as_async->am_await == NULL) {
+            PyErr_Format(PyExc_TypeError, "object %.100s can't be used in 'await' expression",
+                         Py_TYPE(awaitable)->tp_name);
+            Py_CLEAR(awaitable);
+        } else
+            Py_SETREF(awaitable, as_async->am_await(awaitable));
+    }
+    if (awaitable != NULL) status = PyIter_Send(awaitable, Py_None, &result);
+    relay->runs = 0;
+    PyObject *type = NULL, *error = NULL, *traceback = NULL;
+    if (status == PYGEN_ERROR) PyErr_Fetch(&type, &error, &traceback);
+    if (PyContext_Exit(context) < 0 || done(call2(leave_task, self->loop, task)) < 0) {
+        Py_XDECREF(awaitable);
+        Py_DECREF(context);
+        Py_XDECREF(result);
+        Py_XDECREF(type);
+        Py_XDECREF(error);
+        Py_XDECREF(traceback);
+        return -1;
+    }
+    if (status == PYGEN_ERROR) PyErr_Restore(type, error, traceback);
+    int ended;
+    if (status == PYGEN_NEXT) {
+        ended = requests_hand_over(self, relay, served, awaitable, result);
+        Py_DECREF(awaitable);
+        Py_DECREF(context);
+        return ended;
+    }
+    Py_CLEAR(relay->context);
+    Py_XDECREF(awaitable); /* and with it what its variables held */
+    Py_DECREF(context);
+    ended = served_end(served, status, result);
+    if (ended < 0) return -1;
+    int is_used = relay_is_used(relay, task, references);
+    if (is_used < 0) return -1;
+    if (is_used || method->idle != NULL) return relay_retire(relay);
+    method->idle = (Relay *)Py_NewRef((PyObject *)relay);
+    return relay_hide(relay);
+}
+
+/* These metadata: mostly those of the last call, as a client sends the same with many. */
+static PyObject *requests_metadata(Requests *self, const char *at, Py_ssize_t size) {
+    PyObject *last = self->metadata;
+    if (last != NULL && PyBytes_GET_SIZE(last) == size && memcmp(PyBytes_AS_STRING(last), at, (size_t)size) == 0)
+        return Py_NewRef(last);
+    PyObject *metadata = PyBytes_FromStringAndSize(at, size);
+    if (metadata != NULL && size <= KNOWN_METADATA_BYTES) Py_XSETREF(self->metadata, Py_NewRef(metadata));
+    return metadata;
+}
+
+/* Take a request. Returns 1 if it is not a plain one, and nothing was done. */
+static int requests_take_plain(Requests *self, unsigned flags, unsigned number, uint32_t stream, uint32_t ticks,
+                               const char *body, Py_ssize_t size) {
+    Py_ssize_t open = PyDict_GET_SIZE(self->exchanges);
+    if (self->paused || number >= (size_t)PyList_GET_SIZE(self->methods) || size >= HELD_BYTES ||
+        open >= self->max_streams || self->counts->running >= self->counts->max_running)
+        return 1;
+    Method *method = (Method *)PyList_GET_ITEM(self->methods, number);
+    if ((PyObject *)method == Py_None) return 1;
+    if (open) {
+        PyObject *key = PyLong_FromUnsignedLong(stream);
+        int is_used = key == NULL ? -1 : PyDict_Contains(self->exchanges, key);
+        Py_XDECREF(key);
+        if (is_used) return is_used;
+    }
+    PyObject *counter = NULL;
+    if (self->counters != NULL) { /* the first call of a method asks for its counter */
+        counter = PyDict_GetItemWithError(self->counters, method->entry);
+        if (counter == NULL || !PyObject_TypeCheck(counter, &CallCounts_Type)) return PyErr_Occurred() ? -1 : 1;
+    }
+    PyObject *metadata = empty_bytes;
+    if (flags == (END | METADATA)) {
+        if (size < METADATA_HEAD_BYTES) return 1;
+        Py_ssize_t before = read32((const unsigned char *)body);
+        body += METADATA_HEAD_BYTES;
+        size -= METADATA_HEAD_BYTES;
+        if (before < 0 || before > size || before > self->max_metadata) return 1;
+        metadata = requests_metadata(self, body, before);
+        if (metadata == NULL) return -1;
+        body += before;
+        size -= before;
+    } else if (flags == END)
+        Py_INCREF(metadata);
+    else
+        return 1;
+    int status = -1;
+    PyObject *data = PyBytes_FromStringAndSize(body, size), *record = NULL, *arguments = NULL;
+    Relay *relay = NULL;
+    Served *served = NULL;
+    if (data == NULL || (record = PyObject_CallOneArg(method->decode, data)) == NULL ||
+        (arguments = PyObject_CallOneArg(astuple, record)) == NULL) {
+        if (PyErr_ExceptionMatches(PyExc_Exception)) { /* it is decoded once more where the error is told */
+            PyErr_Clear();
+            status = 1;
+        }
+        goto end;
+    }
+    served = PyObject_GC_New(Served, &Served_Type);
+    if (served == NULL) goto end;
+    memset((char *)served + sizeof(PyObject), 0, sizeof(Served) - sizeof(PyObject));
+    served->requests = (Requests *)Py_NewRef((PyObject *)self);
+    served->method = (Method *)Py_NewRef((PyObject *)method);
+    served->arguments = Py_NewRef(arguments);
+    served->metadata = Py_NewRef(metadata);
+    served->stream = stream;
+    served->ticks = ticks;
+    served->size = size;
+    PyObject_GC_Track(served);
+    served->counter = (CallCounts *)Py_XNewRef(counter);
+    if ((relay = method_relay(method, self->loop)) == NULL) goto end;
+    self->last = served->heard_at = self->session->heard_at;
+    if (done(call2(enter_task, self->loop, relay->task)) < 0) {
+        PyErr_Clear(); /* a task is running that has made us read */
+        status = 1;
+        if (method->idle == NULL && relay_hide(relay) == 0) {
+            method->idle = relay;
+            relay = NULL;
+        }
+        goto end;
+    }
+    if (self->clock != Py_None) served->began = requests_now(self);
+    if (counter != NULL) {
+        served->counter->begun++;
+        served->counter->request_bytes += size;
+    }
+    self->counts->running++;
+    status = requests_run(self, method, relay, served);
+end:
+    Py_XDECREF(data);
+    Py_XDECREF(record);
+    Py_XDECREF(arguments);
+    Py_XDECREF((PyObject *)relay);
+    Py_XDECREF((PyObject *)served);
+    Py_DECREF(metadata);
+    return status;
+}
+
+static int call_handler(PyObject *handler, unsigned flags, unsigned method, uint32_t stream, uint32_t extra,
+                        PyObject *body) {
+    PyObject *arguments[] = {NULL,
+                             PyLong_FromUnsignedLong(flags),
+                             PyLong_FromUnsignedLong(method),
+                             PyLong_FromUnsignedLong(stream),
+                             PyLong_FromUnsignedLong(extra),
+                             body};
+    int status = -1;
+    if (arguments[1] != NULL && arguments[2] != NULL && arguments[3] != NULL && arguments[4] != NULL)
+        status = done(PyObject_Vectorcall(handler, arguments + 1, 5 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
+    for (int i = 1; i < 5; i++) Py_XDECREF(arguments[i]);
+    return status;
+}
+
+/* As a handler of frames, for what comes otherwise than by a `Splitter`: that is unusual. */
+static PyObject *requests_call(Requests *self, PyObject *args, PyObject *keywords) {
+    return PyObject_Call(self->fallback, args, keywords);
+}
+
+static PyMemberDef requests_members[] = {
+    {"paused", T_BOOL, offsetof(Requests, paused), 0, "Leave all to the plain form."},
+    {"last", T_DOUBLE, offsetof(Requests, last), READONLY, "When the last request came that was taken here."},
+    {NULL},
+};
+
+static PyTypeObject Requests_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Requests",
+    .tp_doc = "A handler of REQUEST frames that runs the plain ones itself.",
+    COLLECTED(Requests, requests),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)requests_init,
+    .tp_call = (ternaryfunc)requests_call,
+    .tp_members = requests_members,
+};

@@ -1,0 +1,1 @@
+"""Reading text from files and making text safe to print."""

@@ -1,0 +1,39 @@
+r"""Escapes control characters in text from others, so that it cannot move the cursor or fake a line in a terminal.
+
+`rpcfw._cli.output` applies it to everything the commands print, and the access log to its lines. Letters, spaces and
+symbols of all scripts stay unchanged.
+"""
+
+from __future__ import annotations
+
+_CONTROLS = [code for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"]
+_REORDERING = [*range(0x202A, 0x202F), *range(0x2066, 0x206A)]
+"""They change the order in which text is displayed (Unicode Technical Report 36, section 2.4)."""
+_LINE_ENDS = [0x2028, 0x2029]
+_SURROGATES = range(0xD800, 0xE000)
+"""Half characters, as in file names that are not UTF-8. Terminals cannot print them."""
+_UNFIT = [*_CONTROLS, *_REORDERING, *_LINE_ENDS, *_SURROGATES]
+_TEXT = {code: f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}" for code in _UNFIT}
+_LINE = {**_TEXT, ord("\n"): "\\n"}
+_CELL = dict.fromkeys(_LINE, "\N{REPLACEMENT CHARACTER}")
+_JSON = {code: f"\\u{code:04x}" for code in _UNFIT}
+
+
+def as_text(text: str) -> str:
+    """Escape text that may have several lines."""
+    return text.replace("\r\n", "\n").translate(_TEXT)
+
+
+def as_line(text: str) -> str:
+    """Escape text for a single line."""
+    return text.translate(_LINE)
+
+
+def as_cell(text: str) -> str:
+    """Escape text for a table: each control character becomes one replacement character."""
+    return text.translate(_CELL)
+
+
+def as_json(document: str) -> str:
+    """Escape a JSON document without changing its values."""
+    return document.translate(_JSON)

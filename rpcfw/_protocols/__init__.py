@@ -1,0 +1,1 @@
+"""The protocols that a server speaks, and the dispatcher that runs their calls."""

@@ -1,0 +1,125 @@
+"""The client's end of a connection: the handshake, a server that asks to close, and a link that is lost.
+
+Calls are sent by `client_requests`, and kept by `pending_calls` until they end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from rpcfw._protocols.native.client.pauses import came_late
+from rpcfw._protocols.native.client.requests import ClientRequests
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw.errors import Code, Origin, ProtocolError, RpcError
+
+
+class ClientConnection(ClientRequests):
+    """One connection to one server, ready for calls once `opened` has returned. `session` is for a transport."""
+
+    def __init__(
+        self,
+        peer: str,
+        resources: Resources,
+        settings: ConnectionLimits,
+        on_closed: Callable[[], None],
+        max_waiting: int = 0,
+    ) -> None:
+        """Begin without a link.
+
+        Args:
+            peer: the endpoint's address, for errors.
+            resources: shared with the client's other connections.
+            settings: sizes that this side accepts.
+            on_closed: is called when no new calls are taken any more.
+            max_waiting: how many calls may wait for their turn where the server takes no more at a time.
+        """
+        session = Session(
+            resources, settings, on_open=self._greet, on_lost=self._lost, on_congestion=self._look_soon
+        )
+        super().__init__(peer, session, on_closed, max_waiting)
+        self._opened: asyncio.Future[None] = self._loop.create_future()
+        unexpected = self._unexpected
+        session.handle(
+            [
+                self._hello,
+                unexpected,
+                self._take_reply,
+                self._streams.take_items,
+                self._streams.take_credit,
+                self._reset,
+                unexpected,
+                unexpected,
+                self._goaway,
+                unexpected,
+            ]
+        )
+
+    async def opened(self, timeout_s: float) -> None:
+        """Wait for the handshake. Raises RpcError UNAVAILABLE, with the link closed, when it fails or takes longer."""
+        for is_last in (False, True):
+            timeout = asyncio.timeout(timeout_s)
+            try:
+                async with timeout:
+                    return await asyncio.shield(self._opened)
+            except TimeoutError:
+                if is_last or not came_late(timeout):
+                    break
+            except asyncio.CancelledError:
+                self.session.abort("the caller gave up while connecting")
+                raise
+        reason = f"{self.peer} did not answer the handshake within {timeout_s:g} s; is it an rpcfw server?"
+        self.session.abort(reason)
+        raise _not_connected(reason)
+
+    @property
+    def usable(self) -> bool:
+        """Whether new calls can be made here."""
+        return self._opened.done() and not self.draining and not self.session.closed
+
+    def drain(self) -> None:
+        """Take no new calls; the link closes when the last one in progress has ended."""
+        self.draining, self._look_at = True, 0
+        self._queue.dismiss()
+        if not self._pending:
+            self.session.close(f"the connection to {self.peer} was closed by this side")
+
+    def _greet(self) -> None:
+        self.session.link.write(Hello(self.session.settings).pack())
+
+    def _lost(self, reason: str, error: BaseException | None) -> None:
+        self.draining, self._look_at = True, 0
+        if self.farewell and self.farewell not in reason:
+            reason = f"{reason}, saying: {self.farewell}"
+        if not self._opened.done():
+            self._opened.set_exception(_not_connected(f"no connection to {self.peer}: {reason}"))
+            self._opened.exception()  # nobody may be waiting
+        self._fail_all(f"the connection to {self.peer} was lost: {reason}")
+        self._queue.dismiss()
+        self._on_closed()
+
+    # frames from the server
+
+    def _hello(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        if self.hello is not None:
+            raise ProtocolError("a second HELLO came")
+        self.hello = Hello.unpack(body)
+        self.session.writer.limits = self.hello.settings
+        self._queue.limit = self.hello.settings.max_streams
+        if not self._opened.done():
+            self._opened.set_result(None)
+
+    def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        self.farewell = bytes(body).decode(errors="replace")
+        self._take_no_calls()
+        if not self._pending:
+            self.session.close(f"{self.peer} asked this client to go: {self.farewell}")
+
+    def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        raise ProtocolError("a server may not send this frame")
+
+
+def _not_connected(reason: str) -> RpcError:
+    return RpcError(Code.UNAVAILABLE, reason, origin=Origin.CONNECTION, executed=False)

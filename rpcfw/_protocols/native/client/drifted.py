@@ -1,0 +1,60 @@
+"""The codec of a method whose server has another version: its errors say which side does not know a value, and why."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+
+from rpcfw._core.codec import Buffer, MessageError, Plan
+from rpcfw._core.interface.versions.agreement import Agreement, Refusal
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw.errors import Code, RpcError
+
+
+class DriftedCodec(MethodCodec):
+    """As `codec`, with errors that name the difference.
+
+    Args:
+        codec: the method's own.
+        agreement: what the two sides can exchange, and what not.
+    """
+
+    __slots__ = ("_refused_by_server",)
+
+    def __init__(self, codec: MethodCodec, agreement: Agreement) -> None:
+        for name in MethodCodec.__slots__:
+            setattr(self, name, getattr(codec, name))
+        self._observed = None
+        self._refused_by_server = agreement.refused_by_server
+        self.result = _DriftedPlan.of(codec.result, agreement.refused_by_client)
+        if codec.items_out is not None:
+            self.items_out = _DriftedPlan.of(codec.items_out, agreement.refused_by_client)
+
+    def explained(self, error: Exception) -> Exception:
+        """An error reply of the server; where it refuses arguments or an item, with what it does not know."""
+        if isinstance(error, RpcError) and error.code is Code.INVALID_ARGUMENT:
+            is_of_reading = not error.executed or error.message.startswith(
+                f"{self.path}: an item does not fit"
+            )
+            error.message += _told(self._refused_by_server, error.message) if is_of_reading else ""
+        return error
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class _DriftedPlan(Plan):
+    refused: Sequence[Refusal] = ()
+
+    @classmethod
+    def of(cls, plan: Plan, refused: Sequence[Refusal]) -> Plan:
+        return cls(plan.type, plan.encode, plan.decode, plan.decode_small, plan.read, refused)
+
+    def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
+        """As for any plan."""
+        problem = str(Plan.decoding_error(self, error, data))
+        return MessageError(problem + _told(self.refused, problem))
+
+
+def _told(refused: Sequence[Refusal], problem: str) -> str:
+    """The differences that a problem may come from: those with its value, if there are any."""
+    fitting = [refusal for refusal in refused if refusal.value and refusal.value in problem] or refused
+    return f" ({'; '.join(refusal.text for refusal in fitting)})" if fitting else ""

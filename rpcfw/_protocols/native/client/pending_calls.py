@@ -1,0 +1,223 @@
+"""The calls in progress on a client's connection. Each ends by its reply, its deadline, or when its caller gives up.
+
+`client_requests` sends them. This module also knows whether the connection takes new ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+from rpcfw._core.call import Call
+from rpcfw._core.codec import GUARDED_BYTES, Encoded
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.runtime.deadlines import Deadlines
+from rpcfw._core.speedups import Caller
+from rpcfw._core.speedups.choice import compiled, futures
+from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
+from rpcfw._protocols.native.client.call_queue import CallQueue
+from rpcfw._protocols.native.client.replies import Pending, settle, unreadable
+from rpcfw._protocols.native.client.streams import ClientStreams
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.wire.frames import END, REPLY, RESET
+from rpcfw._protocols.native.wire.handshake import Hello
+from rpcfw.errors import Code, Origin, RpcError
+
+
+def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """A loop's time. That of asyncio's loops is a function of Python around this clock, which takes longer."""
+    return time.monotonic if type(loop).time is asyncio.BaseEventLoop.time else loop.time
+
+
+class PendingCalls(Caller):
+    """The calls in progress on one connection.
+
+    Attributes:
+        session: carries the frames.
+        peer: the endpoint's address, for errors.
+        hello: what the server said about itself, once it has.
+        draining: no new calls are taken here.
+        farewell: why the server takes none, in its own words.
+        clock: the loop's time.
+        next_stream: the number of the next call.
+    """
+
+    def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
+        """Begin with none.
+
+        Args:
+            peer: see above.
+            session: see above.
+            on_closed: is called when no new calls are taken any more.
+            max_waiting: how many calls may wait for their turn.
+        """
+        self._loop = asyncio.get_running_loop()
+        self._create_future = self._loop.create_future
+        if futures is not None and not hasattr(self._loop, "start_task"):  # which a simulated loop has
+            self._create_future = futures.Futures(self._loop).create
+        self.clock = clock_of(self._loop)
+        self.peer = peer
+        self.session = session
+        self.hello: Hello | None = None
+        self.draining = False
+        self.farewell = ""
+        self._on_closed = on_closed
+        self._pending: dict[int, Pending] = {}
+        self.next_stream = 1
+        self._look_at = 0  # from this number on a call needs checks before it is sent
+        self._encoded: Encoded | None = None  # what `begin` has encoded and not sent
+        self._queue = CallQueue(peer, self._pending, max_waiting)
+        self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
+        self._idle_since = self._loop.time()
+        self._streams = ClientStreams(session, self._pending, self._expect, self.give_up)
+        self._take_reply = self._reply if compiled is None else compiled.Replies(self, self._reply)
+
+    @property
+    def pending(self) -> int:
+        """Calls in progress."""
+        return len(self._pending)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a call would have to wait for its turn here."""
+        return not self._queue.free
+
+    @property
+    def idle_s(self) -> float:
+        """Seconds since the last call ended; 0 while calls are in progress."""
+        return 0.0 if self._pending else self._loop.time() - self._idle_since
+
+    def _expect(self, call: Call, codec: MethodCodec, stream: int) -> asyncio.Future[Any]:
+        """Enter a call as pending."""
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self._pending[stream] = (future, codec, call)
+        self._deadlines.watch(call.deadline)
+        return future
+
+    # replies
+
+    def _reply(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        pending = self._pending.pop(stream, None)
+        if pending is None:
+            return  # the caller has given up
+        future, codec, _ = pending
+        if flags == END and codec.is_plain:
+            try:
+                decode = codec.decode_small if len(body) <= GUARDED_BYTES else codec.decode_result
+                future.set_result(decode(body))
+            except Exception as error:
+                if not future.done():  # as it is when its caller has just been cancelled
+                    future.set_exception(unreadable(codec, error, body))
+        elif not future.done():
+            settle(pending, flags, body, self)
+        if not self._pending:
+            self._rest()
+
+    def _reply_and_admit(
+        self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
+    ) -> None:
+        """The same while calls wait for their turn."""
+        self._reply(flags, method, stream, extra, body)
+        self._queue.admit()
+        if not self._queue:
+            self.session.replace_handler(REPLY, self._take_reply)
+
+    def _reset(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        pending = self._pending.pop(stream, None)
+        if pending is not None and not pending[0].done():
+            code = Code(extra) if extra in Code._value2member_map_ else Code.INTERNAL
+            message = bytes(body).decode(errors="replace") or "the server reset the call"
+            pending[0].set_exception(RpcError(code, message, origin=Origin.REMOTE))
+        self._ended()
+
+    # calls that end without a reply
+
+    def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
+        """End a call without its reply, with an error if its caller still waits. The server is told, once."""
+        pending = self._pending.pop(stream, None)
+        if pending is None:
+            return
+        if not self.session.closed:
+            writer = self.session.writer
+            self._streams.stop(stream)
+            writer.drop(stream)
+            writer.send(RESET, 0, 0, stream, int(code))
+        self._ended()
+        if error is not None and not pending[0].done():
+            pending[0].set_exception(error)
+
+    def turn_away(self, which: Callable[[Call], bool]) -> None:
+        """Have calls go elsewhere that wait for their turn at a server which hangs: they fail with `Unsent`."""
+        self._queue.turn_away(which)
+
+    def abandon(self, which: Callable[[Call], bool]) -> None:
+        """Take plain calls back from a server that does not answer; they fail with `Abandoned`."""
+        for stream, (_, codec, call) in list(self._pending.items()):
+            if codec.is_unary and not codec.spec.oneway and which(call):
+                error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} does not answer")
+                error.endpoint = self.peer
+                self.give_up(stream, Code.CANCELLED, error)
+
+    def _deadlines_of_calls(self) -> list[tuple[int, float]]:
+        return [(stream, call.deadline) for stream, (_, _, call) in self._pending.items()]
+
+    def _expire(self, stream: int) -> None:
+        _, codec, _ = self._pending[stream]
+        came = self._streams.items_of(stream)
+        if came:
+            what = f"the stream from {self.peer} had not ended before the deadline; {came:,} items came"
+        else:
+            what = f"no reply from {self.peer} before the deadline"
+        message = f"{codec.path}: {what}"
+        self.give_up(stream, Code.DEADLINE_EXCEEDED, RpcError(Code.DEADLINE_EXCEEDED, message))
+
+    def _fail_all(self, message: str) -> None:
+        """The link is gone."""
+        self._deadlines.close()
+        pending, unsent = dict(self._pending), self.session.writer.unsent if self._pending else ()
+        self._pending.clear()
+        memory = self.hello.memory if self.hello is not None else ""
+        details = {"memory": memory} if memory else None
+        for stream, (future, codec, _) in pending.items():
+            if future.done():
+                continue
+            if stream not in unsent:
+                error = RpcError(Code.UNAVAILABLE, message, details, origin=Origin.CONNECTION)
+            elif codec.spec.kind.streams_in:
+                # the caller's stream may have been read: `Retry` knows, and those that repeat what is `Unsent` do not
+                error = RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+            else:
+                error = self._closing(has_waited=False)
+            future.set_exception(error)
+
+    # whether calls are taken
+
+    def _take_no_calls(self) -> None:
+        """Calls from now on go over another connection."""
+        self.draining, self._look_at = True, 0
+        self._queue.dismiss()
+        self._on_closed()
+
+    def _ended(self) -> None:
+        """A call has ended otherwise than by its reply."""
+        self._queue.admit()
+        if not self._pending:
+            self._rest()
+
+    def _rest(self) -> None:
+        """No call is in progress any more."""
+        self._idle_since = self.clock()
+        if self.draining:
+            self.session.close(f"the connection to {self.peer} was drained")
+
+    def _closing(self, *, has_waited: bool) -> Unsent:
+        why = f": {self.farewell}" if self.farewell else ""
+        return self._unsent(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
+
+    @staticmethod
+    def _unsent(message: str, *, has_waited: bool) -> Unsent:
+        error = Unsent(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
+        error.has_waited = has_waited
+        return error

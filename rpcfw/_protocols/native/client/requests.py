@@ -1,0 +1,265 @@
+"""How a client's connection sends requests: from a call's arguments to a frame, and what is checked before.
+
+A small plain call is begun by `begin`, here or in the compiled core. Every other one goes through `call_with_checks`.
+What becomes of calls that were sent is in `pending_calls`, streams are in `client_streams`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from math import floor
+from typing import Any
+
+from rpcfw._core.call import Call, Recover
+from rpcfw._core.codec import Encoded, size_of
+from rpcfw._core.interface import MethodSpec
+from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.reflection import DESCRIBE
+from rpcfw._core.speedups.choice import compiled
+from rpcfw._protocols.native.client.attempts import deadline_passed
+from rpcfw._protocols.native.client.binding import Binder, Bound
+from rpcfw._protocols.native.client.call_path import make_call
+from rpcfw._protocols.native.client.idempotency import check_server, has_key
+from rpcfw._protocols.native.client.pending_calls import PendingCalls
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.wire.frames import (
+    END,
+    END_METADATA,
+    HEADER,
+    MAX_STREAM_ID,
+    METADATA_HEAD_BYTES,
+    ONEWAY,
+    REPLY,
+    REQUEST,
+    TICKS_PER_S,
+    with_metadata,
+)
+from rpcfw.errors import Code, Origin, RpcError
+from rpcfw.transport import is_hung_up
+
+QUIET_S = 0.01
+"""A peer that was silent for this long may have closed the link while this process was busy, so the link is checked."""
+_SMALL_BYTES = 1024
+"""Requests up to this size fit any peer's limits and go out in one piece."""
+_DESCRIBE_TIMEOUT_S = 5.0
+_FOREVER = math.inf
+_pack_header = HEADER.pack
+
+
+class ClientRequests(PendingCalls):
+    """The requests of one connection. Calls may be made as soon as `hello` is set."""
+
+    def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
+        """See `PendingCalls`."""
+        super().__init__(peer, session, on_closed, max_waiting)
+        self._quiet_s = QUIET_S
+        self._binder = Binder(peer)
+        self._methods: dict[MethodSpec, Bound] = {}
+        self._heads: dict[bytes, bytes] = {}  # how bodies with the last metadata begin
+
+    def call(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
+        """Make a call here; what `recover` makes of a failure is the outcome. Cancelling it tells the server at once.
+
+        Returns the result, or an async iterator of items.
+        """
+        return make_call(self, call, recover)
+
+    if compiled is None:
+
+        def begin(self, call: Call, now: float) -> asyncio.Future[Any] | None:
+            """Send a small plain request. Returns the future of its result, or None for a call that needs more."""
+            found, stream, session = self._methods.get(call.method), self.next_stream, self.session
+            if found is None or stream >= self._look_at:
+                return None
+            if now - session.heard_at > QUIET_S and is_hung_up(session.link):
+                return None
+            method, codec = found
+            if not codec.is_plain or call.traffic is not None:
+                return None
+            flags, extra, head, deadline = END, 0, None, call.deadline
+            if deadline != _FOREVER:
+                extra = floor((deadline - now) * TICKS_PER_S)
+                if extra <= 0:
+                    return None
+            if metadata := call.metadata_bytes:
+                flags, head = END_METADATA, self._heads.get(metadata)
+                if head is None:
+                    return None
+            try:
+                body = codec.encode_call(call.arguments)
+            except Exception:
+                return None  # `call_with_checks` encodes it again, and explains the error
+            if type(body) is not bytes or len(body) > (_SMALL_BYTES - len(head) if head else _SMALL_BYTES):
+                self._encoded = body
+                return None
+            self.next_stream = stream + 1
+            future = self._create_future()
+            self._pending[stream] = (future, codec, call)
+            if deadline < self._deadlines.next_look:
+                self._deadlines.watch(deadline)
+            # as `FrameWriter.send_small`, without the call
+            writer, body = session.writer, body if head is None else head + body
+            queue = writer.queue
+            queue.append(_pack_header(len(body), REQUEST, flags, method, stream, extra))
+            queue.append(body)
+            if len(queue) >= writer.batch:
+                writer.flush()
+            elif not writer.scheduled:
+                writer.schedule()
+            return future
+
+    async def call_with_checks(self, call: Call) -> Any:
+        """Make a call that `begin` has left: it is large, has streams, or the connection must be checked first."""
+        body, self._encoded = self._encoded, None
+        now = self.clock()
+        found = self._methods.get(call.method)
+        if found is None:
+            found, now = await self._bind(call), self.clock()
+        method, codec = found
+        if now - self.session.heard_at > QUIET_S and is_hung_up(self.session.link):
+            # what the server sent before is still to be read: replies, and perhaps why it closed
+            self._take_no_calls()
+        if self.next_stream >= self._look_at:
+            await self._until_taken(call)
+            now = self.clock()
+        # no await from here on until the request is sent
+        if body is None:
+            try:
+                body = codec.encode_call(call.arguments)
+            except Exception as error:
+                raise codec.unsendable(call.arguments, error) from error
+        flags, extra = END, 0
+        if metadata := call.metadata_bytes:
+            flags = END_METADATA
+            head = self._heads.get(metadata) or self._metadata_head(call)
+            body = head + body if type(body) is bytes else [head, *body]
+        if call.deadline != math.inf:
+            extra = floor((call.deadline - now) * TICKS_PER_S)
+            if extra <= 0:
+                raise deadline_passed(call)
+        self._check_size(codec, body)
+        return await self._send(call, codec, (flags, method, extra), body)
+
+    async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
+        """Send a request of any kind, and wait for its result."""
+        flags, method, extra = head
+        stream, writer = self.next_stream, self.session.writer
+        self.next_stream = stream + 1
+        if call.traffic is not None:
+            metadata = call.metadata_bytes
+            call.traffic.request(
+                self.peer, size_of(body) - (METADATA_HEAD_BYTES + len(metadata) if metadata else 0)
+            )
+        if codec.spec.oneway:
+            self._idle_since = self._loop.time()
+            writer.send(REQUEST, flags | ONEWAY, method, stream, extra, body)
+            if writer.is_sending(stream):
+                await self._until_sent(call, codec, stream)
+            return None
+        if not codec.is_unary:
+            return await self._streams.call(call, codec, stream, head, body)
+        future = self._expect(call, codec if call.traffic is None else codec.observed, stream)
+        writer.send(REQUEST, flags, method, stream, extra, body)
+        try:
+            return await future
+        except asyncio.CancelledError:
+            self.give_up(stream, Code.CANCELLED)
+            raise
+        finally:
+            del future  # as in make_call
+
+    async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
+        """Wait until a large one-way call is out: until then it counts as pending, and may still fail."""
+        future = self._expect(call, codec, stream)
+        self.session.writer.when_sent(stream, lambda: _resolve(future))
+        try:
+            await future
+        except BaseException:
+            self.give_up(stream, Code.CANCELLED)
+            raise
+        self._pending.pop(stream, None)
+        self._ended()
+
+    async def _until_ready(self, call: Call) -> None:
+        """Wait until the link takes bytes again, but no longer than the call may."""
+        try:
+            async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
+                await self.session.writer.ready()
+        except TimeoutError:
+            message = f"{call.method.path}: {self.peer} took no more bytes before the deadline"
+            raise RpcError(
+                Code.DEADLINE_EXCEEDED, message, origin=Origin.CONNECTION, executed=False
+            ) from None
+
+    async def _until_taken(self, call: Call) -> None:
+        """Wait until the link takes a call, and the server does.
+
+        There must be no await after this until the request is sent.
+        """
+        if self.session.writer.congested:
+            await self._until_ready(call)
+        queue, has_waited = self._queue, False
+        if not self.draining and not queue.free:
+            self.session.replace_handler(REPLY, self._reply_and_admit)
+            has_waited = True
+            if not await queue.turn(call):
+                raise self._unsent(f"{self.peer} does not answer", has_waited=True)
+        if self.draining:
+            raise self._closing(has_waited=has_waited)
+        if self.next_stream >= MAX_STREAM_ID:
+            self._take_no_calls()  # after this one, which has the last number
+        elif not self.session.writer.congested:
+            self._look_at = min(self.next_stream + queue.free, MAX_STREAM_ID)
+
+    def _look_soon(self) -> None:
+        """Have the next call wait until it is taken, in `_until_taken`."""
+        self._look_at = 0
+
+    async def _bind(self, call: Call) -> Bound:
+        """The number and codec of a method that is called here for the first time."""
+        assert self.hello is not None
+
+        async def describe(service: str) -> Any:
+            deadline = min(call.deadline, self._loop.time() + _DESCRIBE_TIMEOUT_S)
+            # The server may want a token of every call, but not the protocol's own entries, which are about this one.
+            metadata = {name: value for name, value in call.metadata.items() if not name.startswith(":")}
+            try:
+                return await self.call(Call(DESCRIBE, (service,), deadline, pack_metadata(metadata)))
+            except RpcError as error:
+                error.executed = False  # the call that needs the description was not sent
+                raise
+
+        spec = call.method
+        bound = await self._binder.bind(spec, self.hello, describe, call.deadline)
+        if self._binder.is_settled(spec):
+            self._methods[spec] = bound
+        return bound
+
+    def _check_size(self, codec: MethodCodec, body: Encoded) -> None:
+        """Raises RpcError RESOURCE_EXHAUSTED for a request that is too large for the server."""
+        size, limit = size_of(body), self.session.writer.limits.max_message_bytes
+        if size > limit:
+            raise RpcError(
+                Code.RESOURCE_EXHAUSTED,
+                f"{codec.path}: a message of {size:,} bytes is over the {limit:,} that {self.peer} accepts; "
+                "send a stream, or raise max_message_bytes there",
+                executed=False,
+            )
+
+    def _metadata_head(self, call: Call) -> bytes:
+        """What goes before the body. It is kept for the next call, which often has the same metadata."""
+        metadata = call.metadata_bytes
+        head = with_metadata(metadata, b"")
+        if has_key(metadata):
+            check_server(call, self.peer, self.hello.memory if self.hello is not None else "")
+        else:
+            self._heads = {metadata: head}
+        return head
+
+
+def _resolve(future: asyncio.Future[Any]) -> None:
+    if not future.done():
+        future.set_result(None)

@@ -1,0 +1,248 @@
+"""Calls over datagrams: one-way calls and heartbeats, each in one datagram, without a handshake.
+
+A request carries the name of its method, since no numbers were agreed on. A call that wants a reply is refused. A lost
+datagram is a lost call. Whether an endpoint takes datagrams or connections is decided here, for clients and servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+from rpcfw._core.call import Call
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
+from rpcfw._core.method_codec import codec_of
+from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
+from rpcfw._protocols.native.client.channel import Channel
+from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.wire.frames import (
+    BY_NAME,
+    END,
+    HEADER,
+    HEADER_BYTES,
+    METADATA,
+    METHOD_NAME,
+    ONEWAY,
+    PING,
+    PONG,
+    REQUEST,
+    frame,
+    seconds_of,
+    split_metadata,
+    ticks_of,
+    with_metadata,
+)
+from rpcfw.errors import Code, ProtocolError, RpcError
+from rpcfw.transport import DatagramLink, DatagramListener, DatagramTransport, Transport
+
+logger = logging.getLogger("rpcfw")
+
+
+SCHEME: Final = "udp"
+
+
+def has_transport(endpoint: Endpoint, transports: Mapping[str, Transport]) -> bool:
+    """Whether an endpoint can be used with these transports. Datagrams need none of them."""
+    return endpoint.scheme in transports or endpoint.scheme == SCHEME
+
+
+def channel_to(
+    endpoint: Endpoint,
+    transports: Mapping[str, Transport],
+    shared: Shared,
+    on_change: Callable[[], None] | None = None,
+) -> Channel | DatagramChannel:
+    """A client's channel to an endpoint that `has_transport`; the arguments are those of `Channel`."""
+    transport = transports.get(endpoint.scheme)
+    return DatagramChannel(endpoint) if transport is None else Channel(endpoint, transport, shared, on_change)
+
+
+class DatagramChannel:
+    """The client's end: a node for one-way calls."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self.in_flight = 0
+        self.sole = None  # a `Channel` without a connection has the same
+        self._link: DatagramLink | None = None
+        self._receiver = _Pongs()
+        self._pings = 0
+        self._closed = False
+        self._opening = asyncio.Lock()
+
+    def handler(self, call: Call) -> Awaitable[Any]:
+        """Send a one-way call. Raises RpcError UNIMPLEMENTED for any other."""
+        return self._send(call)
+
+    __call__ = handler
+
+    async def ping(self) -> float:
+        """The round trip of a heartbeat in seconds. Use a timeout: it waits for ever if a datagram is lost."""
+        link, loop = await self._opened(), asyncio.get_running_loop()
+        self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
+        waiter = self._receiver.waiting[number] = loop.create_future()
+        started = loop.time()
+        link.send(frame(PING, 0, 0, 0, number))
+        try:
+            return float(await waiter) - started
+        finally:
+            self._receiver.waiting.pop(number, None)
+
+    async def close(self) -> None:
+        """Close the socket."""
+        self._closed = True
+        if self._link is not None:
+            self._link.close()
+
+    async def _send(self, call: Call) -> None:
+        spec = call.method
+        if not spec.oneway:
+            raise RpcError(
+                Code.UNIMPLEMENTED,
+                f"{spec.path} wants a reply, and {self.endpoint.address} carries one-way calls only; use tcp:// for it",
+                executed=False,
+            )
+        link = await self._opened()
+        loop = asyncio.get_running_loop()
+        body = codec_of(spec).encode_arguments(call.arguments)
+        if call.traffic is not None:
+            call.traffic.request(self.endpoint.address, len(body))
+        metadata = pack_metadata({**call.metadata, METHOD_NAME: spec.path})
+        data = with_metadata(metadata, body)
+        extra = ticks_of(call.remaining_s(loop)) if call.deadline != math.inf else 0
+        link.send(frame(REQUEST, END | METADATA | ONEWAY, BY_NAME, 0, extra, data))
+
+    async def _opened(self) -> DatagramLink:
+        if self._link is None or self._link.is_closing():
+            async with self._opening:
+                if self._closed:
+                    raise RpcError(Code.UNAVAILABLE, "this client is closed", executed=False)
+                if self._link is None or self._link.is_closing():
+                    self._link = await DatagramTransport().connect(self.endpoint, lambda: self._receiver)
+        return self._link
+
+
+class _Pongs(asyncio.DatagramProtocol):
+    def __init__(self) -> None:
+        self.waiting: dict[int, asyncio.Future[float]] = {}
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        if len(data) < HEADER_BYTES:
+            return
+        _, kind, _, _, _, extra = HEADER.unpack_from(data)
+        waiter = self.waiting.get(extra)
+        if kind == PONG and waiter is not None and not waiter.done():
+            waiter.set_result(asyncio.get_running_loop().time())
+
+    def error_received(self, exc: Exception) -> None:
+        logger.debug("datagram not delivered: %s", exc)
+
+
+class DatagramServer(asyncio.DatagramProtocol):
+    """The server's end: answers heartbeats and runs one-way calls, within the limits of the whole server."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._transport: asyncio.DatagramTransport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport  # type: ignore[assignment]  # a datagram endpoint's
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        try:
+            self._take(data, addr)
+        except (ProtocolError, RpcError) as error:
+            self._dispatcher.refused += 1
+            logger.debug("datagram from %s refused: %s", addr, error)
+
+    def error_received(self, exc: Exception) -> None:
+        logger.debug("datagram not delivered: %s", exc)
+
+    def _take(self, data: bytes, addr: Any) -> None:
+        if len(data) < HEADER_BYTES:
+            raise ProtocolError(f"a datagram of {len(data)} bytes is shorter than a header")
+        length, kind, flags, _, _, extra = HEADER.unpack_from(data)
+        if length != len(data) - HEADER_BYTES:
+            raise ProtocolError(f"a datagram holds one frame; this one of {len(data)} bytes says {length}")
+        if kind == PING:
+            assert self._transport is not None
+            self._transport.sendto(frame(PONG, 0, 0, 0, extra), addr)
+            return
+        if kind != REQUEST or not flags & ONEWAY or not flags & METADATA:
+            raise ProtocolError("a datagram carries a one-way request that names its method, or a PING")
+        self._request(extra, data[HEADER_BYTES:], addr)
+
+    def _request(self, extra: int, body: bytes, addr: Any) -> None:
+        metadata, rest = split_metadata(body, self._dispatcher.settings.max_metadata_bytes)
+        path = str(unpack_metadata(metadata).get(METHOD_NAME, ""))
+
+        def read(method: ServedMethod) -> Any:
+            if not method.spec.oneway:
+                message = f"{method.spec.path} wants a reply, and datagrams carry one-way calls only"
+                raise RpcError(Code.UNIMPLEMENTED, message)
+            if self._dispatcher.draining:
+                raise RpcError(Code.RESOURCE_EXHAUSTED, "the server takes no more calls")
+            plan = method.codec.arguments
+            try:
+                return plan.decode(rest)
+            except Exception as error:
+                raise plan.decoding_error(error, rest) from None
+
+        context = _Datagram(addr, request_bytes=len(rest))
+        timeout_s = seconds_of(extra) if extra else None
+        self._dispatcher.dispatch(context, path, read, timeout_s=timeout_s, metadata=metadata)
+
+
+class Datagrams:
+    """The datagram endpoints of a server.
+
+    Args:
+        dispatcher: runs the calls.
+    """
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._listening: list[DatagramListener] = []
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        """The endpoints with their actual ports."""
+        return tuple(listener.endpoint for listener in self._listening)
+
+    async def listen(self, endpoint: Endpoint) -> None:
+        """Listen at an endpoint."""
+        listener = await DatagramTransport().listen(endpoint, lambda: DatagramServer(self._dispatcher))
+        self._listening.append(listener)
+
+    def close(self) -> None:
+        """Stop listening."""
+        for listener in self._listening:
+            listener.close()
+
+
+class _Datagram(ServerContext):
+    """A call from a datagram. Its outcome is not sent."""
+
+    address: Any
+
+    @property
+    def peer(self) -> str:
+        address = self.address
+        return f"{address[0]}:{address[1]}" if isinstance(address, tuple) else str(address)
+
+    def set_reply_metadata(self, metadata: Metadata) -> None:
+        raise RpcError(Code.FAILED_PRECONDITION, "a one-way call has no reply to carry metadata")
+
+    async def reply(self, method: ServedMethod, result: Any) -> None:
+        pass
+
+    def fail(self, method: ServedMethod | None, error: Exception, *, refused: bool) -> None:
+        path = method.spec.path if method is not None else "a call"
+        if refused:
+            logger.debug("%s in a datagram from %s was refused: %s", path, self.peer, error)
+        elif not isinstance(error, RpcError) or error.executed:  # otherwise it was logged already
+            logger.error("%s failed: %s: %s", path, type(error).__name__, error, exc_info=error)

@@ -1,0 +1,75 @@
+"""Turns exceptions into error replies, and back. What a caller is told of an exception is decided in `dispatcher`.
+
+A declared error is sent as its name and fields, and raised as itself at the caller.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+
+from rpcfw._core.codec import MessageError
+from rpcfw._core.codec.containers import ContainersError, check_containers
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._protocols.dispatcher.outcomes import told, unsendable, untellable
+from rpcfw._protocols.native.wire.frames import pack_error, unpack_error
+from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError
+
+_DECLARED = "declared"
+_FIELDS = "fields"
+_MAX_CONTAINERS = 10_000
+"""How many lists and maps the details of an error may hold."""
+
+
+def pack_failure(codec: MethodCodec, error: BaseException, *, dev: bool) -> bytes:
+    """The body of the error reply for what a handler raised. Never raises, whatever that is."""
+    return pack_told(codec, told(codec, error, dev=dev))
+
+
+def pack_told(codec: MethodCodec, error: Exception) -> bytes:
+    """The body of the error reply for what a caller is told: an `RpcError`, or an error that the method declares."""
+    name = type(error).__name__
+    try:
+        if isinstance(error, RpcError):
+            return pack_error(error)
+        fields = codec.errors[name].encode(error)
+        known = {"code": int(Code.UNKNOWN), "message": f"{name}: {error}", _DECLARED: name, _FIELDS: fields}
+        return bytes(msgpack.packb(known))
+    except MessageError as problem:
+        return pack_error(unsendable(codec, error, problem))
+    except Exception as problem:
+        return pack_error(untellable(codec, error, problem))
+
+
+def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: bool) -> Exception:
+    """The exception for an error reply: the declared error itself, or an `RpcError`."""
+    try:
+        check_containers(body, _MAX_CONTAINERS)
+    except ContainersError as problem:
+        message = f"{codec.path}: its error cannot be read: {problem}"
+        return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=not refused)
+    name, fields = _declared(body)
+    declared = codec.errors.get(name)
+    if declared is not None:
+        try:
+            return declared.decode(fields)
+        except MessageError as problem:
+            message = f"{codec.path}: its declared error {name} cannot be read: {problem}"
+            return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)
+    error = unpack_error(body)
+    error.executed = not refused
+    if REDIRECT_TO in error.details:
+        redirect = Redirect(message=error.message)
+        redirect.__dict__.update(error.__dict__)
+        return redirect
+    return error
+
+
+def _declared(body: bytes | memoryview) -> tuple[str, bytes]:
+    try:
+        fields: Any = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
+        name, packed = fields.get(_DECLARED, ""), fields.get(_FIELDS, b"")
+    except (ValueError, AttributeError, RecursionError, msgpack.UnpackException):
+        return "", b""
+    return (name, packed) if isinstance(name, str) and isinstance(packed, bytes) else ("", b"")

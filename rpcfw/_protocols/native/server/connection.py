@@ -1,0 +1,162 @@
+"""The server's end of a connection: the handshake, a client that is refused or asked to leave, and a link that is lost.
+
+Its calls are run by `server_requests`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from rpcfw._core.call import Call, enter_call
+from rpcfw._core.codec import size_of
+from rpcfw._core.observers.observation import Observation
+from rpcfw._core.observers.observer import Side
+from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
+from rpcfw._protocols.dispatcher.result_error import result_error
+from rpcfw._protocols.native.frame_writer import COPIED_BYTES
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.server.compiled_requests import compiled_requests
+from rpcfw._protocols.native.server.exchange import MethodTable, ServerExchange
+from rpcfw._protocols.native.server.requests import ServerRequests
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.wire.frames import METADATA_HEAD_BYTES
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw.errors import Code, ProtocolError
+
+logger = logging.getLogger("rpcfw")
+
+_MAX_HELLO_BYTES = 4096
+"""A client's HELLO says seven numbers; a stranger gets no more memory than that needs."""
+
+
+class ServerConnection(ServerRequests):
+    """One client's connection.
+
+    Args:
+        table: what is served.
+        dispatcher: runs the calls, those of the server's other connections as well.
+        on_open: called once when the link is there.
+        on_closed: called once when the link is gone and no handler of it runs any more.
+    """
+
+    def __init__(
+        self,
+        resources: Resources,
+        settings: ConnectionLimits,
+        table: MethodTable,
+        dispatcher: Dispatcher,
+        *,
+        on_open: Callable[[ServerConnection], None],
+        on_closed: Callable[[ServerConnection], None],
+    ) -> None:
+        session = Session(
+            resources,
+            settings,
+            max_hello_bytes=_MAX_HELLO_BYTES,
+            on_open=lambda: on_open(self),
+            on_lost=self._lost,
+        )
+        super().__init__(session, table, dispatcher, lambda: on_closed(self))
+        self.greeted = False
+        self._sent_away = False
+        unexpected = self._unexpected
+        self._compiled = compiled_requests(self) if type(self) is ServerConnection else None
+        session.handle(
+            [
+                self._hello,
+                self._compiled or self._request,
+                unexpected,
+                self._streams.take_items,
+                self._streams.take_credit,
+                self._reset,
+                unexpected,
+                unexpected,
+                self._goaway,
+                unexpected,
+            ]
+        )
+
+    def refuse(self, reason: str) -> None:
+        """Take no calls from this client at all."""
+        self.session.link.write(self._table.hello.pack())
+        self.session.fail(Code.RESOURCE_EXHAUSTED, reason)
+
+    def cut_off(self, reason: str) -> None:
+        """Close the link and cancel what runs."""
+        self.session.close(reason)
+        for exchange in list(self._exchanges.values()):
+            self._cancel(exchange, insist=True)
+
+    def send_away(self, reason: str) -> None:
+        """Ask the client to make its next calls elsewhere; it closes the link when its last call has ended."""
+        if self.greeted and not self._sent_away:  # nothing goes before HELLO; see _hello
+            self._sent_away = True
+            self.session.go_away(Code.UNAVAILABLE, reason)
+
+    # frames from the client
+
+    def _hello(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        if self.greeted:
+            raise ProtocolError("a second HELLO came")
+        self.greeted = True
+        self.session.writer.limits = Hello.unpack(body).settings
+        self.session.link.write(self._table.hello.pack())
+        if self._dispatcher.draining:
+            self.send_away("the server is shutting down")
+
+    def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        reason = bytes(body[:1000]).decode(errors="replace")
+        logger.info("client %s goes away: %r", self.session.peer_name, reason)
+
+    def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
+        raise ProtocolError("a client may not send this frame")
+
+    def _lost(self, reason: str, error: BaseException | None) -> None:
+        for exchange in list(self._exchanges.values()):
+            self._silence(exchange)
+            exchange.orphaned = True
+            if not exchange.codec.spec.oneway:  # nobody waits for the result of those, so they go on
+                self._cancel(exchange)
+        if not self._exchanges:
+            self._end()
+
+
+class ObservedConnection(ServerConnection):
+    """A connection to a server with observers."""
+
+    async def _run(self, exchange: ServerExchange, entry: ServedMethod, call: Call, size: int) -> None:
+        """As `ServerRequests._run`, for observers as well."""
+        enter_call(call)
+        if call.metadata_bytes:
+            size -= len(call.metadata_bytes) + METADATA_HEAD_BYTES
+        dispatcher = self._dispatcher
+        observers = dispatcher.observers
+        exchange.observation = seen = Observation(
+            call, Side.SERVER, observers.clock(), 0.0, self.session.peer_name, 0, size, observers=observers
+        )
+        try:
+            seen.begin()
+            try:
+                function, encode = entry.function, entry.encode
+                result = await (function(*call.arguments) if function is not None else entry.handler(call))
+                try:
+                    body = encode(result)
+                except Exception as error:
+                    raise result_error(entry.codec, entry.written, error, result) from None
+                if type(body) is bytes and len(body) < COPIED_BYTES and exchange.reply_metadata is None:
+                    seen.reply_bytes = len(body)
+                    if not exchange.silent:
+                        self.session.writer.reply(exchange.stream, body)
+                else:
+                    seen.reply_bytes = size_of(body)
+                    if not exchange.silent:
+                        self.replies.send(exchange, body)
+            except BaseException as error:
+                if dispatcher.failed(exchange, entry, error):
+                    raise
+            if exchange.held:
+                await self.replies.until_sent(exchange)
+        finally:
+            del seen  # which may have an error, whose traceback has this frame: a reference cycle
+            dispatcher.finish(exchange)

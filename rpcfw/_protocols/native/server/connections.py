@@ -1,0 +1,201 @@
+"""The connections of a server's clients: accepted, checked about once a second, asked to leave, and closed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.observers.server import ServerObservers
+from rpcfw._protocols.dispatcher import Dispatcher
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.server.connection import ObservedConnection, ServerConnection
+from rpcfw._protocols.native.server.counted import CountedConnection
+from rpcfw._protocols.native.server.exchange import MethodTable
+from rpcfw._protocols.native.server.limits import Limits
+from rpcfw.errors import Code
+from rpcfw.transport import Listener, Transport, descriptor_limit, is_among_last
+
+logger = logging.getLogger("rpcfw")
+
+_LEAVING_S = 5.0
+"""How long a client that was asked to go, and has no call in progress, may take to close its connection."""
+_SILENCE_S = 1.0
+"""What comes from a client after this much silence may have been held up on the way."""
+_WARNING_INTERVAL_S = 60.0
+
+
+class ServerConnections:
+    """A server's listeners for rpcfw's own protocol, and the connections that they have brought.
+
+    Args:
+        limits: which clients are refused, and when they are asked to go.
+        resources: shared by all of them.
+        table: what is served.
+        dispatcher: runs the calls.
+        report_load: what clients are told with the answers to their heartbeats.
+
+    Attributes:
+        observers: those who look at the calls.
+        leaving: when each connection was asked to go that was.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        resources: Resources,
+        table: MethodTable,
+        dispatcher: Dispatcher,
+        report_load: Callable[[], dict[str, Any]],
+    ) -> None:
+        self._limits = limits
+        self._resources = resources
+        self.table = table
+        self.observers = ServerObservers(())
+        self._dispatcher = dispatcher
+        self._report_load = report_load
+        self._listeners: list[Listener] = []
+        self._open: dict[ServerConnection, float] = {}
+        self.leaving: dict[ServerConnection, float] = {}
+        self._emptied = asyncio.Event()
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._stopped = False
+        self._refused_at: float | None = None
+
+    def __iter__(self) -> Iterator[ServerConnection]:
+        return iter(self._open)
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        """Where they listen, with the actual ports."""
+        return tuple(listener.endpoint for listener in self._listeners)
+
+    async def listen(self, endpoint: Endpoint, transport: Transport) -> None:
+        """Listen at one more endpoint."""
+        self._listeners.append(await transport.listen(endpoint, self.accept))
+
+    def hang_up(self) -> None:
+        """Listen no more."""
+        for listener in self._listeners:
+            listener.close()
+
+    def send_away(self) -> None:
+        """Ask all clients to make their next calls elsewhere."""
+        for connection in list(self._open):
+            connection.send_away("the server is shutting down")
+
+    async def emptied(self) -> None:
+        """Wait until no client is connected any more."""
+        while self._open:
+            await self._emptied.wait()
+
+    def cut_off(self) -> list[ServerConnection]:
+        """Close all connections and cancel what runs on them. Returns those that have yet to end."""
+        self._stopped = True
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        cut_off = list(self._open)
+        for connection in cut_off:
+            if connection.running:
+                logger.warning(
+                    "%d calls of %s were cut off at the end of the grace",
+                    connection.running,
+                    connection.session.peer_name,
+                )
+            connection.cut_off("the server has shut down")
+        return cut_off
+
+    async def wait_closed(self) -> None:
+        """Wait until the listeners are closed."""
+        for listener in self._listeners:
+            await listener.wait_closed()
+
+    def accept(self) -> asyncio.BufferedProtocol:
+        """The receiver of a new link."""
+        limits = self._limits
+        connect: type[ServerConnection] = ServerConnection
+        if self.observers.has_fast_path:
+            connect = CountedConnection
+        elif self.observers.all:
+            connect = ObservedConnection
+        connection = connect(
+            self._resources,
+            limits.connection,
+            self.table,
+            self._dispatcher,
+            on_open=self._opened,
+            on_closed=self._gone,
+        )
+        if isinstance(connection, CountedConnection):
+            connection.look(self.observers)
+        connection.session.guard_pings(limits.min_ping_interval_s)
+        connection.session.wait_for_reader()
+        connection.session.load = self._report_load
+        return connection.session
+
+    def _opened(self, connection: ServerConnection) -> None:
+        if self._stopped:  # it was in the middle of a TLS handshake
+            connection.session.abort("the server has shut down")
+            return
+        limits = self._limits
+        self._open[connection] = asyncio.get_running_loop().time()
+        self._emptied.clear()
+        connection.session.keep_alive(limits.keepalive_s, limits.keepalive_timeout_s)
+        sock = connection.session.link.get_extra_info("socket")
+        if len(self._open) > limits.max_connections:
+            self._refuse(connection, f"{limits.max_connections:,} connections, which is its limit")
+        elif sock is not None and is_among_last(sock.fileno()):
+            self._refuse(connection, f"hardly any of its {descriptor_limit():,} file descriptors left")
+
+    def _refuse(self, connection: ServerConnection, has: str) -> None:
+        connection.refuse(f"this server has {has}; call another one")
+        now = asyncio.get_running_loop().time()
+        if self._refused_at is None or now - self._refused_at >= _WARNING_INTERVAL_S:
+            self._refused_at = now
+            logger.warning("refusing clients: this server has %s", has)
+
+    def _gone(self, connection: ServerConnection) -> None:
+        self._open.pop(connection, None)
+        self.leaving.pop(connection, None)
+        if not self._open:
+            self._emptied.set()
+
+    def sweep(self) -> None:
+        """Look at every connection about once a second: unfinished handshakes, idle and old ones, those that stay."""
+        loop, limits = asyncio.get_running_loop(), self._limits
+        now = loop.time()
+        for connection, opened_at in list(self._open.items()):
+            age_s = now - opened_at
+            if now - connection.session.heard_at >= _SILENCE_S:
+                connection.expect_late()
+            if not connection.greeted:
+                if age_s >= limits.handshake_timeout_s:
+                    connection.session.fail(
+                        Code.DEADLINE_EXCEEDED, f"no HELLO within {limits.handshake_timeout_s:g} s"
+                    )
+            elif connection.session.is_stalled(limits.stall_s):
+                reason = f"a message that was arriving stalled for {limits.stall_s:g} s"
+                connection.session.fail(Code.DEADLINE_EXCEEDED, reason)
+            elif connection in self.leaving:
+                quiet = connection.running == 0 and not connection.session.receiving
+                if quiet and now - self.leaving[connection] >= _LEAVING_S:
+                    connection.session.close("the client was asked to go and stayed")
+            elif limits.max_age_s is not None and age_s >= limits.max_age_s:
+                self._send_away(connection, "the connection has reached its age limit; connect again")
+            elif (
+                limits.idle_s is not None
+                and connection.running == 0
+                and not connection.session.receiving
+                and now - connection.idle_since >= limits.idle_s
+            ):
+                self._send_away(connection, "the connection was idle for too long; connect again when needed")
+        self._sweeper = loop.call_later(min(1.0, limits.handshake_timeout_s / 2), self.sweep)
+
+    def _send_away(self, connection: ServerConnection, reason: str) -> None:
+        self.leaving[connection] = asyncio.get_running_loop().time()
+        connection.send_away(reason)

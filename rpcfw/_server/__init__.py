@@ -1,0 +1,1 @@
+"""The server: its methods, lifespan, offloading, registration and graceful shutdown."""

@@ -1,0 +1,307 @@
+"""Runs blocking code in a thread, and computations in another process.
+
+Arguments and results are passed to other processes as encoded messages. No object of the user is pickled, so none can
+break the process pool.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import importlib
+import traceback
+from collections.abc import Awaitable, Callable
+from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
+from types import CoroutineType
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+
+from rpcfw._core.call import Call, Handler
+from rpcfw._core.codec import MessageError
+from rpcfw._core.interface import MethodSpec, Offload, blocking_of, is_async, mark_blocking, specs_of
+from rpcfw._core.method_codec import MethodCodec, codec_of
+from rpcfw._core.runtime.exits import EXITS, ordinary
+from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
+from rpcfw._protocols.native.failures import pack_failure, unpack_failure
+from rpcfw.errors import Code, InterfaceError, Origin, RpcError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Executors:
+    """The thread pool and the process pool of a server, made when a call first needs them.
+
+    Args:
+        threads: the maximum number of threads.
+        processes: the maximum number of processes.
+    """
+
+    def __init__(self, threads: int, processes: int) -> None:
+        self._sizes = threads, processes
+        self._threads: ThreadPoolExecutor | None = None
+        self._processes: Executor | None = None
+        self._closed = False
+
+    def threads(self) -> Executor:
+        """The pool for blocking code."""
+        if self._threads is None:
+            self._check_open()
+            self._threads = ThreadPoolExecutor(self._sizes[0], thread_name_prefix="rpcfw-handler")
+        return self._threads
+
+    def processes(self) -> Executor:
+        """The pool for computations."""
+        if self._processes is None:
+            self._check_open()
+            from concurrent.futures import ProcessPoolExecutor  # imported here, as few servers need it
+
+            from rpcfw._server.pool_process import PoolContext
+
+            self._processes = ProcessPoolExecutor(self._sizes[1], mp_context=PoolContext())
+        return self._processes
+
+    def replace(self, broken: Executor) -> None:
+        """Replace a broken process pool at the next call. Each call of the broken pool reports it; the first counts."""
+        if broken is self._processes:
+            self._processes = None
+            broken.shutdown(wait=False)
+
+    def close(self) -> None:
+        """Start no further work, without waiting for running work."""
+        self._closed = True
+        for executor in (self._threads, self._processes):
+            if executor is not None:
+                executor.shutdown(wait=False, cancel_futures=True)
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise RpcError(Code.UNAVAILABLE, "the server has shut down")
+
+
+def in_thread(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
+    """Decorate a blocking method so that it can be awaited and runs in a thread.
+
+        @rpcfw.in_thread
+        def read(self, path: str) -> str: ...
+
+    A server does the same with a plain ``def``. With the decorator, type checkers also know that a stub's method is
+    awaited, and that the method implements the ``async def`` of an interface.
+    """
+    return _offloaded(function, "thread")
+
+
+def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
+    """Like `in_thread`, for computations: a server runs the method in another process.
+
+    If it is awaited on the object itself, without a server, it runs in a thread.
+    """
+    return _offloaded(function, "process")
+
+
+def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, CoroutineType[Any, Any, T]]:
+    if is_async(function):
+        raise InterfaceError(
+            f"@rpcfw.in_{offload} stands above {getattr(function, '__qualname__', function)}, an `async def`, which "
+            "runs on the event loop; write `def`, or remove the decorator"
+        )
+
+    @functools.wraps(function)
+    async def run(*args: P.args, **kwargs: P.kwargs) -> T:
+        work = functools.partial(contextvars.copy_context().run, function, *args, **kwargs)
+        result: T = await _run_in_thread(None, work)
+        return result
+
+    mark_blocking(run, function, offload)
+    made: Any = run
+    return made  # type: ignore[no-any-return]  # a CoroutineType to pyright, a Coroutine to mypy
+
+
+def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[..., Any]:
+    """A function that takes all arguments by position, in the order of the signature, even keyword-only ones."""
+    blocking = blocking_of(function)
+    if blocking is not None:
+        function, _ = blocking
+    positional = sum(not parameter.keyword_only for parameter in method.parameters)
+    keywords = [parameter.name for parameter in method.parameters[positional:]]
+    if not keywords:
+        return function
+
+    def call_with_keywords(*arguments: Any) -> Any:
+        return function(*arguments[:positional], **dict(zip(keywords, arguments[positional:], strict=True)))
+
+    return call_with_keywords
+
+
+def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler:
+    """A handler that runs a function in a thread."""
+
+    async def handle_in_thread(call: Call) -> Any:
+        context = contextvars.copy_context()
+        work = functools.partial(context.run, call_it, *call.arguments)
+        result = await _run_in_thread(executors.threads(), work)
+        # A decorator may have hidden a coroutine function.
+        return await result if isinstance(result, Awaitable) else result
+
+    return handle_in_thread
+
+
+async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> Any:
+    """Run work in a thread. When cancelled, wait for it if it has started, and skip it otherwise.
+
+    So a handler counts as running until its thread has finished.
+    """
+    given_up = False
+
+    def work_unless_given_up() -> Any:
+        try:
+            return None if given_up else work()
+        except EXITS as error:
+            raise ordinary(error) from error
+
+    future = asyncio.get_running_loop().run_in_executor(executor, work_unless_given_up)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        given_up = True
+        await asyncio.wait([future])
+        if not future.cancelled():
+            future.exception()
+        raise
+
+
+def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
+    """A handler that runs a method in another process, on an instance that is created there without arguments.
+
+    Raises InterfaceError if the other process cannot import the class.
+    """
+    cls, codec = type(implementation), codec_of(method)
+    if "<locals>" in cls.__qualname__:
+        raise InterfaceError(
+            f"{cls.__qualname__}.{method.attribute}: offload='process' needs a class at the top of a module"
+        )
+    where = _Where(cls.__module__, cls.__qualname__, method.service, method.name)
+
+    async def handle_in_process(call: Call) -> Any:
+        data = codec.encode_arguments(call.arguments)
+        outcome = await _in_process(executors, where, data, method.path)
+        if outcome.result is not None:
+            return _decoded(codec, outcome.result)
+        if outcome.error is not None:
+            error = unpack_failure(codec, outcome.error, refused=False)
+            if isinstance(error, RpcError):
+                error.origin = Origin.LOCAL  # the other process is a part of this server
+            raise error
+        raise outcome.failure()
+
+    return handle_in_process
+
+
+async def _in_process(executors: Executors, where: _Where, data: bytes, path: str) -> _Outcome:
+    pool, loop = executors.processes(), asyncio.get_running_loop()
+    try:
+        future = loop.run_in_executor(pool, _run_in_process, where, data)
+    except BrokenExecutor:  # it broke while idle, so no call is lost
+        executors.replace(pool)
+        pool = executors.processes()
+        future = loop.run_in_executor(pool, _run_in_process, where, data)
+    try:
+        return await future
+    except BrokenExecutor as error:
+        executors.replace(pool)
+        raise RpcError(
+            Code.UNAVAILABLE,
+            f"{path}: the process that ran it, or one beside it, has died (killed, out of memory, os._exit, or a "
+            "script without `if __name__ == '__main__':`); the next call gets a new one",
+        ) from error
+
+
+class _Where(NamedTuple):
+    """Where another process finds a method."""
+
+    module: str
+    qualname: str
+    service: str
+    method: str
+
+
+class _Outcome(NamedTuple):
+    """The outcome of a call in another process: its encoded result, an encoded error for the caller, or the name, text
+    and traceback of another exception.
+    """
+
+    result: bytes | None = None
+    error: bytes | None = None
+    name: str = ""
+    text: str = ""
+    trace: str = ""
+
+    def failure(self) -> Exception:
+        """An exception with the same name and text, whose cause has the traceback of the other process."""
+        failure: Exception = type(self.name, (Exception,), {})(self.text)
+        failure.__cause__ = _RemoteTraceback(self.trace)
+        return failure
+
+
+class _RemoteTraceback(Exception):
+    """A traceback from another process."""
+
+    def __str__(self) -> str:
+        return f"in another process:\n{self.args[0]}"
+
+
+@functools.cache
+def _worker(module: str, qualname: str) -> Any:
+    found: Any = importlib.import_module(module)
+    for part in qualname.split("."):
+        found = getattr(found, part)
+    return found()
+
+
+def _run_in_process(where: _Where, data: bytes) -> _Outcome:
+    """Runs in the other process and calls the method there. Never raises an exception."""
+    codec: MethodCodec | None = None
+    try:
+        worker = _worker(where.module, where.qualname)
+        spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
+        method = spec.methods[where.method]
+        codec = codec_of(method)
+        result = with_keywords(getattr(worker, method.attribute), method)(*codec.arguments.decode(data))
+        if isinstance(result, Awaitable):
+            result = asyncio.run(_awaited(result))
+        return _Outcome(result=_encoded(codec, result))
+    except BaseException as error:  # even SystemExit, which would otherwise be pickled
+        if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
+            return _Outcome(error=pack_failure(codec, error, dev=False))
+        trace = "".join(traceback.format_exception(error))
+        return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
+
+
+async def _awaited(result: Awaitable[Any]) -> Any:
+    return await result
+
+
+def _encoded(codec: MethodCodec, result: Any) -> bytes:
+    try:
+        encoded = codec.result.encode(result)
+    except Exception as error:
+        raise _misfit(codec, codec.result.encoding_error(error, result)) from error
+    return encoded if isinstance(encoded, bytes) else b"".join(encoded)
+
+
+def _decoded(codec: MethodCodec, data: bytes) -> Any:
+    try:
+        return codec.result.decode(data)
+    except Exception as error:
+        raise _misfit(codec, codec.result.decoding_error(error, data)) from error
+
+
+def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
+    return RpcError(Code.INTERNAL, f"{codec.path}: the result does not fit: {problem.summary}")
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception as problem:
+        return f"its text is not available: {type(problem).__name__}"

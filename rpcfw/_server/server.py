@@ -1,0 +1,444 @@
+"""The server: implementations, middleware and listeners are wired together, started, and closed.
+
+How it ends without losing a call is in `drain`, which methods it has in `served_methods`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Self
+
+from rpcfw._core.budget import Budget
+from rpcfw._core.call import Middleware
+from rpcfw._core.checks.arguments import (
+    check_instance,
+    check_middleware,
+    check_number,
+    check_objects,
+    explains_names,
+)
+from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.interface import check_handled
+from rpcfw._core.observers.observation import Observers, attached, check_observers
+from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._core.observers.server import ServerObservers
+from rpcfw._core.reflection import Reflection
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
+from rpcfw._protocols.dispatcher.gate import Gate
+from rpcfw._protocols.native.busy_poller import BusyPoller
+from rpcfw._protocols.native.datagram import Datagrams, has_transport
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.server.connections import ServerConnections
+from rpcfw._protocols.native.server.limits import Limits
+from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
+from rpcfw._server.lifespan import PATIENCE_S, Lifespan, LifespanSource
+from rpcfw._server.offload import Executors
+from rpcfw._server.served_methods import serve_methods, services_of
+from rpcfw._server.watchdog import Watchdog
+from rpcfw.health import Health
+from rpcfw.limiter.lag import LagMeter
+from rpcfw.transport import (
+    TcpTransport,
+    TlsTransport,
+    Transport,
+    default_transports,
+    without_overlap,
+)
+
+logger = logging.getLogger("rpcfw")
+
+__all__ = ["Limits", "Server", "serve"]
+
+_LAG_INTERVAL_S = 0.5
+_MAX_UNHEALTHY = 64
+"""The number of unhealthy services that a heartbeat names; its reader takes no more."""
+
+
+class Server:
+    """Serves implementations at one or more endpoints. Use it as ``async with``: leaving it drains.
+
+    Args:
+        implementations: instances of decorated classes or of skeletons.
+        listen: endpoints to listen at.
+        middleware: wraps every handler, the first outermost.
+        limits: what is refused, and when.
+        grace_s: how long a drain waits for calls in progress, in seconds.
+        dev: send tracebacks of unexpected errors to the caller.
+        transports: by scheme; by default the standard ones.
+        observers: are told of each call, and of each request that is refused; see `Observer`.
+        lifespan: what is open while the server serves, such as a pool of database connections: an async context
+            manager, or a function that gives one. It is entered before the server listens, and left after the drain.
+        protocols: other ways to the same methods, beside the endpoints; see `ServerProtocol`.
+
+    Attributes:
+        protocols: as they were given; each knows where it listens.
+        health: of the services; clients are told by heartbeats.
+        instance: names this run of the server.
+        implementations: what it was given to serve.
+
+    Raises:
+        InterfaceError: an implementation lacks a method, or two serve the same name.
+        TypeError: an argument is of the wrong kind; the message says which, and what to write.
+    """
+
+    def __init__(  # noqa: PLR0913  # what a server is made of, one each
+        self,
+        *implementations: Any,
+        listen: Sequence[str | Endpoint],
+        middleware: Sequence[Middleware] = (),
+        limits: Limits | None = None,
+        grace_s: float = 10.0,
+        dev: bool = False,
+        transports: Mapping[str, Transport] | None = None,
+        observers: Sequence[Observer] = (),
+        lifespan: LifespanSource | None = None,
+        protocols: Sequence[ServerProtocol] = (),
+    ) -> None:
+        if limits is not None:
+            check_instance(limits, "limits", Limits, "Limits()")
+        check_middleware(middleware)
+        check_number(grace_s, "grace_s")
+        if isinstance(listen, str | Endpoint):
+            raise TypeError(f"listen={str(listen)!r} is one endpoint: write listen=[{str(listen)!r}]")
+        self.limits = limits or Limits()
+        self.grace_s = grace_s
+        self._transports = dict(transports or default_transports())
+        self._listen = self._listenable(listen)
+        self._lifespan = None if lifespan is None else Lifespan(lifespan, self._begin_drain)
+        self.implementations = implementations
+        self.middleware = tuple(middleware)
+        check_observers(observers)
+        check_objects(protocols, "protocols", "drain", "Http()")
+        self._resources = Resources(
+            Budget(self.limits.max_memory_bytes), BusyPoller(self.limits.busy_poll_turns)
+        )
+        self._dispatcher = Dispatcher(
+            self._resources.budget,
+            self.limits.connection,
+            max_running=self.limits.max_running,
+            dev=dev,
+        )
+        self._executors = Executors(self.limits.threads, self.limits.processes)
+        served = services_of(implementations)
+        self.specs = [spec for _, spec in served]
+        check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
+        self.health = Health(spec.name for spec in self.specs)
+        self.instance = f"{new_rng().getrandbits(64):016x}"
+        own = services_of([Reflection(self.specs), self.health])
+        methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
+        self._codes = methods.codes
+        self._dispatcher.methods = methods.by_name
+        self._dispatcher.gate = Gate(middleware)
+        self._connections = ServerConnections(
+            self.limits, self._resources, methods.table, self._dispatcher, self._report_load
+        )
+        self._observers: list[Observer] = []
+        self._observe(observers)
+        self._datagrams = Datagrams(self._dispatcher)
+        self.protocols = tuple(protocols)
+        self._drain = Drain(self._dispatcher, self._connections, self._datagrams, self.protocols)
+        self._lag = LagMeter(_LAG_INTERVAL_S)
+        self._is_started = False
+        self._started_at = 0.0
+        self._watchdog: Watchdog | None = None
+        self._drained: asyncio.Task[None] | None = None
+        self._closed = asyncio.Event()
+
+    def __repr__(self) -> str:
+        where = ", ".join(endpoint.address for endpoint in self.endpoints) or "nowhere yet"
+        return f"<Server of {', '.join(spec.name for spec in self.specs) or 'nothing'} at {where}>"
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        """Where the server listens, with the actual ports."""
+        return (*self._connections.endpoints, *self._datagrams.endpoints)
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The first of the endpoints."""
+        return self.endpoints[0]
+
+    @property
+    def running(self) -> int:
+        """Handlers running now."""
+        return self._dispatcher.running
+
+    @property
+    def connections(self) -> int:
+        """Clients connected now."""
+        return len(self._connections)
+
+    def reconfigure(
+        self,
+        *,
+        listen: Sequence[str | Endpoint] = (),
+        grace_s: float | None = None,
+        dev: bool = False,
+        share_ports: bool = False,
+        observers: Sequence[Observer] = (),
+    ) -> None:
+        """Override what the server was made with, before it starts; what is not given stays. See `rpcfw run`.
+
+        Args:
+            listen: endpoints.
+            grace_s: how long a drain waits for calls in progress, in seconds.
+            dev: send tracebacks to callers.
+            share_ports: let other processes listen at the same ports.
+            observers: further ones.
+
+        Raises:
+            ValueError: it listens already, or cannot listen at one of these endpoints.
+        """
+        if (listen or share_ports) and self.endpoints:
+            raise ValueError(
+                f"{self!r} listens already: return it before it is started, or leave out where to listen"
+            )
+        if observers:
+            self._observe(observers)
+        if share_ports:
+            for scheme, transport in self._transports.items():
+                if isinstance(transport, TcpTransport | TlsTransport):
+                    self._transports[scheme] = transport.sharing_ports()
+        if listen:
+            self._listen = self._listenable(listen)
+        if grace_s is not None:
+            self.grace_s = grace_s
+        if dev:
+            self._dispatcher.dev = True
+
+    def _observe(self, observers: Sequence[Observer]) -> None:
+        self._observers += attached(observers, self)
+        looking = self._connections.observers = ServerObservers(self._observers)
+        self._dispatcher.observers = Observers(looking.all, Side.SERVER)
+
+    @property
+    def listen(self) -> tuple[Endpoint, ...]:
+        """Where the server is to listen once it starts; a port may be 0 here."""
+        return tuple(self._listen)
+
+    @property
+    def has_lifespan(self) -> bool:
+        """Whether something is left when the server has ended."""
+        return self._lifespan is not None
+
+    async def start(self) -> Self:
+        """Enter the lifespan, and listen. A server that has been started stays as it is.
+
+        Raises OSError or ValueError when an endpoint cannot be had, RuntimeError when the server has ended, and what
+        the lifespan raises. Nothing stays open.
+        """
+        self._check_not_ended()
+        if self._is_started:
+            return self
+        self._is_started = True
+        try:
+            await self._start()
+        except BaseException:
+            self._is_started = False
+            raise
+        return self
+
+    async def _start(self) -> None:
+        if self._lifespan is None:
+            await self._open()
+            return
+        await self._lifespan.enter()
+        try:
+            self._check_not_ended()  # meanwhile
+            # handlers find the context variables that were set there
+            await asyncio.get_running_loop().create_task(self._open(), context=self._lifespan.context)
+        except BaseException as error:
+            try:
+                await self._lifespan.leave(PATIENCE_S)
+            except Exception as problem:
+                if problem is not error:
+                    logger.error("the lifespan failed when it was left", exc_info=problem)
+            raise
+
+    def _check_not_ended(self) -> None:
+        if self._drained is not None:
+            raise RuntimeError(
+                "this server has been drained or closed, and does not start again: make a new one"
+            )
+
+    async def _open(self) -> None:
+        begun: list[ServerProtocol] = []
+        self._dispatcher.start()
+        try:
+            for endpoint in self._listen:
+                if endpoint.scheme in self._transports:
+                    await self._connections.listen(endpoint, self._transports[endpoint.scheme])
+                else:
+                    await self._datagrams.listen(endpoint)
+            for protocol in self.protocols:
+                begun.append(protocol)
+                await protocol.start(self._dispatcher)
+        except BaseException:
+            self._connections.hang_up()
+            self._datagrams.close()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ENDING_S):
+                    await asyncio.gather(*(protocol.close() for protocol in begun), return_exceptions=True)
+            raise
+        self._started_at = asyncio.get_running_loop().time()
+        self._lag.start()
+        self._connections.sweep()
+        if self.limits.block_threshold_s is not None:
+            self._watchdog = Watchdog(self.limits.block_threshold_s, self._codes)
+            self._watchdog.start()
+
+    def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
+        """Have a function called first when the server begins to drain, such as one that leaves a registry.
+
+        It is waited for a moment only, and not at all when the server is closed at once.
+        """
+        self._drain.before.append(leave)
+
+    async def drain(self, grace_s: float | None = None) -> None:
+        """Stop without losing a call: listen no more, ask clients to go, let calls end, for at most the grace.
+
+        Calls that arrive from clients which have not yet heard are still served. After the grace, handlers still
+        running are cancelled. Cancelling this closes at once. May be called again: all callers wait for the same end.
+
+        Raises what the lifespan raises when it is left, or has raised before.
+        """
+        try:
+            await asyncio.shield(self._begin_drain(grace_s))  # the drain goes on if this caller is cancelled
+        except asyncio.CancelledError:
+            self._drain.cut.set()
+            raise
+
+    def _begin_drain(self, grace_s: float | None = None) -> asyncio.Task[None]:
+        if self._drained is None:
+            self._drained = asyncio.get_running_loop().create_task(
+                self._end(self.grace_s if grace_s is None else grace_s)
+            )
+        return self._drained
+
+    async def close(self) -> None:
+        """Stop at once, also during a drain: running handlers are cancelled, their callers get UNAVAILABLE."""
+        self._drain.cut.set()
+        await self.drain(0.0)
+
+    async def wait_closed(self) -> None:
+        """Wait until the server has been drained or closed."""
+        await self._closed.wait()
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.drain()
+
+    def _listenable(self, listen: Sequence[str | Endpoint]) -> list[Endpoint]:
+        endpoints = without_overlap([Endpoint.parse(endpoint) for endpoint in listen])
+        for endpoint in endpoints:
+            if not has_transport(endpoint, self._transports):
+                raise ValueError(
+                    f"{endpoint} needs a transport for {endpoint.scheme}://, and this server has none"
+                )
+        return endpoints
+
+    def _report_load(self) -> dict[str, Any]:
+        load: dict[str, Any] = {
+            "running": self._dispatcher.running,
+            "draining": self._dispatcher.draining,
+            "lag_s": round(self._lag.lag_s, 6),
+            "uptime_s": round(asyncio.get_running_loop().time() - self._started_at, 3),
+            "instance": self.instance,
+            "ping_s": self.limits.min_ping_interval_s,
+        }
+        unhealthy = self.health.unhealthy()[:_MAX_UNHEALTHY]
+        if unhealthy:
+            load["unhealthy"] = unhealthy
+        return load
+
+    async def _end(self, grace_s: float) -> None:
+        loop, drain = asyncio.get_running_loop(), self._drain
+        ends_at = loop.time() + grace_s
+        if drain.before and grace_s > 0:
+            await drain.run_hooks(min(grace_s, PARTING_S))
+        self._dispatcher.draining = True
+        self.health.end()
+        self._connections.hang_up()
+        try:
+            self._connections.send_away()
+            await drain.wait_for_calls(max(0.0, ends_at - loop.time()))
+        finally:
+            try:
+                await drain.cut_off()
+            finally:  # also when the loop is torn down meanwhile
+                await self._close_rest(ends_at)
+
+    async def _close_rest(self, ends_at: float) -> None:
+        """Close what the server had beside its connections."""
+        self._dispatcher.close()
+        self._executors.close()
+        self._lag.stop()
+        if self._watchdog is not None:
+            self._watchdog.stop()
+        try:
+            if self._lifespan is not None:
+                rest_s = 0.0 if self._drain.cut.is_set() else ends_at - asyncio.get_running_loop().time()
+                await self._lifespan.leave(max(rest_s, PATIENCE_S))
+        finally:
+            self._closed.set()
+
+
+@explains_names
+def serve(  # noqa: PLR0913  # what a server is made of, one each
+    *implementations: Any,
+    listen: str | Endpoint | Sequence[str | Endpoint] = "tcp://127.0.0.1:0",
+    middleware: Sequence[Middleware] = (),
+    limits: Limits | None = None,
+    grace_s: float = 10.0,
+    dev: bool = False,
+    transports: Mapping[str, Transport] | None = None,
+    observers: Sequence[Observer] = (),
+    lifespan: LifespanSource | None = None,
+    protocols: Sequence[ServerProtocol] = (),
+) -> Server:
+    """A server for the given implementations, listening while it is entered.
+
+        async with rpcfw.serve(Shop(), listen="tcp://127.0.0.1:7000") as server:
+            await server.wait_closed()
+
+    Args:
+        implementations: instances of decorated classes or of skeletons; several services may share a server.
+        listen: one endpoint or several; port 0 asks for a free one, told by `server.endpoint`.
+        middleware: wraps every handler, the first outermost.
+        limits: see `Limits`.
+        grace_s: how long leaving the server waits for calls in progress, in seconds.
+        dev: send tracebacks of unexpected errors to callers; never in production.
+        transports: by scheme; by default the standard ones.
+        observers: are told of each call, and of each request that is refused; see `Observer`.
+        lifespan: what is open while the server serves, such as a pool of database connections: an async context
+            manager, or a function that gives one. It is entered before the server listens, and left after the drain.
+        protocols: other ways to the same methods, beside the endpoints; see `ServerProtocol`.
+
+    Raises:
+        InterfaceError: an implementation lacks a method, or two serve the same name.
+        OSError: on entering, when an endpoint cannot be listened at.
+    """
+    if isinstance(listen, int):
+        raise TypeError(f'listen={listen} is no endpoint: write listen="tcp://127.0.0.1:{listen}"')
+    endpoints = [listen] if isinstance(listen, str | Endpoint) else listen
+    return Server(
+        *implementations,
+        listen=endpoints,
+        middleware=middleware,
+        limits=limits,
+        grace_s=grace_s,
+        dev=dev,
+        transports=transports,
+        observers=observers,
+        lifespan=lifespan,
+        protocols=protocols,
+    )

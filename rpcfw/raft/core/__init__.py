@@ -1,0 +1,59 @@
+"""Raft as a state machine: no network, no disk, no clock, no asyncio. A driver brings all of these.
+
+`Node` is the machine, `Ready` what it wants done, `Stored` what it starts from. The messages are plain dataclasses.
+After each tick, message, request and sync a driver asks what is to be done. The simplest one syncs each time::
+
+    ready = node.ready()
+    if ready is not None:
+        send(ready.messages)
+        write_and_sync(ready.hard_state, ready.snapshot, ready.entries)
+        send(ready.messages_after_sync)
+        node.advance(ready)
+        apply(ready.committed)
+        answer(ready.reads)
+"""
+
+from rpcfw.raft.core.configuration import Configuration
+from rpcfw.raft.core.messages import (
+    AppendEntries,
+    AppendReply,
+    Entry,
+    HardState,
+    Heartbeat,
+    HeartbeatReply,
+    InstallSnapshot,
+    Message,
+    RequestVote,
+    Snapshot,
+    TimeoutNow,
+    VoteReply,
+)
+from rpcfw.raft.core.node import Node, Role
+from rpcfw.raft.core.options import ChangeRefused, LogDamaged, NotLeader, NotYet, Options
+from rpcfw.raft.core.ready import ReadIndex, Ready, Stored
+
+__all__ = [
+    "AppendEntries",
+    "AppendReply",
+    "ChangeRefused",
+    "Configuration",
+    "Entry",
+    "HardState",
+    "Heartbeat",
+    "HeartbeatReply",
+    "InstallSnapshot",
+    "LogDamaged",
+    "Message",
+    "Node",
+    "NotLeader",
+    "NotYet",
+    "Options",
+    "ReadIndex",
+    "Ready",
+    "RequestVote",
+    "Role",
+    "Snapshot",
+    "Stored",
+    "TimeoutNow",
+    "VoteReply",
+]

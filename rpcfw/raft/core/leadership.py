@@ -1,0 +1,349 @@
+"""What a leader does during its term: replicate, commit, prove that it still leads, change members, hand over.
+
+It begins with an entry of its own term. Until that one is committed the leader does not know how much is: entries of
+earlier terms are never committed by counting who has them (section 5.4.2 and figure 8 of the paper).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from rpcfw.raft.core.configuration import Configuration
+from rpcfw.raft.core.messages import AppendReply, Entry, Heartbeat, HeartbeatReply, TimeoutNow
+from rpcfw.raft.core.options import ChangeRefused, NotLeader, NotYet
+from rpcfw.raft.core.progress import Flow, Progress
+from rpcfw.raft.core.reads import ReadQueue
+from rpcfw.raft.core.ready import ReadIndex
+from rpcfw.raft.core.recovery import Recoveries
+from rpcfw.raft.core.replica import Replica
+
+
+class Leadership:
+    """One term of one leader. It ends with the object.
+
+    Args:
+        recovering: whose votes it needed although they are recovering, with the numbers of their recoveries.
+
+    Attributes:
+        progress: of each member, this node included.
+        successor: who is to take over, and until then no commands are taken.
+        asked: who was told to do so, as it had the whole log.
+    """
+
+    def __init__(self, replica: Replica, recovering: Mapping[str, int]) -> None:
+        self._replica = replica
+        self._now = 0
+        self._round = 0
+        self._round_began: dict[int, int] = {}
+        self._lease_from: int | None = None
+        self._reads = ReadQueue()
+        self.successor: str | None = None
+        self._successor_until = 0
+        self.asked: str | None = None
+        self._may_be_replaced = False
+        self._first_index = replica.log.last_index + 1
+        self._recoveries = Recoveries(recovering, self._first_index)
+        self._is_founding = bool(recovering) and replica.log.is_new
+        self.progress: dict[str, Progress] = {}
+        self._meet_members()
+        self._append()
+
+    # ----------------------------------------------------------------------------------------------------- time
+
+    def tick(self) -> bool:
+        """Let time pass.
+
+        Returns:
+            False when no majority has been heard for an election timeout: another may lead by now (thesis, 6.2).
+        """
+        self._now += 1
+        options = self._replica.options
+        if self.successor is not None and self._now >= self._successor_until:
+            self.successor = None
+        if self._now % options.heartbeat_ticks:
+            return True
+        self.progress[self._replica.id].heard_at = self._now
+        heard_at = self._replica.log.configuration.reached(
+            {peer: progress.heard_at for peer, progress in self.progress.items()}
+        )
+        if self._now - heard_at > options.election_ticks:
+            return False
+        self._begin_round()
+        return True
+
+    def skip(self, ticks: int) -> None:
+        """Let time pass in which this node could not hear anybody; leases go on all the same."""
+        self._now += ticks
+        self._successor_until += ticks
+        for progress in self.progress.values():
+            progress.heard_at += ticks
+        self._begin_round()
+
+    @property
+    def ticks_to_heartbeat(self) -> int:
+        """When the next round of heartbeats is due."""
+        heartbeat_ticks = self._replica.options.heartbeat_ticks
+        return heartbeat_ticks - self._now % heartbeat_ticks
+
+    def _begin_round(self) -> None:
+        """Send a heartbeat to everybody."""
+        replica = self._replica
+        self._round += 1
+        self._round_began[self._round] = self._now
+        if self._knows_commit:
+            self._reads.begin_round(self._round, replica.commit)
+        for peer in self.progress:
+            if peer != replica.id:
+                self._send_heartbeat(peer)
+        self.progress[replica.id].round = self._round
+        self._end_rounds()
+
+    def _send_heartbeat(self, peer: str) -> None:
+        replica, recovery = self._replica, self._recoveries.pending.get(peer)
+        recovered = recovery.number if recovery is not None and recovery.is_told else 0
+        commit = min(replica.commit, self.progress[peer].match)
+        replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
+
+    def _end_rounds(self) -> None:
+        """See which rounds a majority has replied to."""
+        confirmed = self._reached({peer: progress.round for peer, progress in self.progress.items()})
+        if confirmed in self._round_began:
+            self._lease_from = self._round_began[confirmed]
+            for number in [number for number in self._round_began if number <= confirmed]:
+                del self._round_began[number]
+            self._replica.reads += self._reads.end_round(confirmed)
+
+    # -------------------------------------------------------------------------------------------------- entries
+
+    def propose(self, data: bytes) -> Entry:
+        """Add a command to the log. It is sent with the next `flush`, together with others."""
+        if self.successor is not None:
+            raise NotLeader(self._replica.id, self.successor, is_leaving=True)
+        if not self.takes_commands:
+            raise NotLeader(self._replica.id, self._replica.id)
+        return self._append(data)
+
+    @property
+    def takes_commands(self) -> bool:
+        """Whether a majority could go on with them if this node crashed. In a new cluster that takes a moment."""
+        self._is_founding = self._is_founding and not self._knows_commit
+        return not self._is_founding
+
+    def _append(self, data: bytes | None = None, configuration: Configuration | None = None) -> Entry:
+        log = self._replica.log
+        entry = Entry(log.last_index + 1, self._replica.term, data, configuration)
+        log.append(entry)
+        return entry
+
+    def flush(self) -> None:
+        """Send every follower what it lacks, as far as it may be sent now."""
+        if self._reads.wants_round and self._knows_commit:
+            self._begin_round()
+        replica, last = self._replica, self._replica.log.last_index
+        for peer, progress in self.progress.items():
+            if (progress.next <= last or progress.flow is not Flow.PIPELINE) and peer != replica.id:
+                progress.send(peer, replica, self._now, self._round)
+
+    def _hear(self, reply: AppendReply | HeartbeatReply, to_round: int = 0) -> Progress | None:
+        """The progress of a reply's sender; None when it is no member, or has lost its disk since."""
+        progress = self.progress.get(reply.sender)
+        if progress is None:
+            return None
+        recoveries = self._recoveries
+        if recoveries.is_new(reply.sender, reply.recovery):
+            recoveries.begin(reply.sender, reply.recovery, self._append().index, self._round)
+            progress.match = 0
+            progress.probe(progress.next)
+        elif not recoveries.hear(reply.sender, reply.recovery, to_round):
+            return None
+        progress.heard_at = self._now
+        return progress
+
+    def on_append_reply(self, reply: AppendReply) -> None:
+        """A follower has taken entries, or has refused them."""
+        progress = self._hear(reply)
+        if progress is None:
+            return
+        if reply.accepted:
+            progress.confirmed(reply.index, reply.index)
+            self.advance_commit()
+        else:
+            progress.refused(reply, self._replica.log)
+
+    def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
+        """A follower still follows."""
+        progress = self._hear(reply, reply.round)
+        if progress is None:
+            return
+        progress.replied(reply)
+        self._end_rounds()
+        self.advance_commit()
+
+    def advance_commit(self) -> None:
+        """Commit what a majority has synced, if the last of it is of this term: then all before it is safe too."""
+        replica = self._replica
+        self.progress[replica.id].match = replica.log.synced
+        if self._recoveries.pending:
+            self._end_recoveries()
+        index = self._reached({peer: progress.match for peer, progress in self.progress.items()})
+        if index > replica.commit and replica.log.term_at(index) == replica.term:
+            replica.commit_to(index)
+            self._complete_change()
+        if self.successor is not None:
+            self._hand_over()
+
+    def _reached(self, values: dict[str, int]) -> int:
+        """What a majority has reached of those who are not recovering."""
+        for member in self._recoveries.pending:
+            values.pop(member, None)
+        return self._replica.log.configuration.reached(values)
+
+    def match(self, member: str) -> int:
+        """Up to which entry a member has this log on its disk; 0 while it is recovering, or is no member."""
+        progress = self.progress.get(member)
+        return 0 if progress is None or member in self._recoveries.pending else progress.match
+
+    def _end_recoveries(self) -> None:
+        """Tell those who have what they may have lost."""
+        replica, progress = self._replica, self.progress
+        configuration = replica.log.configuration
+        had_by_all = min(progress[voter].match for voter in (*configuration.voters, *configuration.outgoing))
+        is_safe = max(replica.commit, had_by_all)
+        for member, recovery in [*self._recoveries.pending.items()]:
+            if recovery.is_told or member not in progress:
+                continue
+            if min(progress[member].match, is_safe) >= recovery.ends_at:
+                recovery.is_told = True
+                if member == replica.id:
+                    replica.recovery = 0
+                else:
+                    self._send_heartbeat(member)
+        if not replica.recovery and replica.is_durable:
+            self._recoveries.hear(replica.id, 0)
+
+    @property
+    def _knows_commit(self) -> bool:
+        return self._replica.commit >= self._first_index
+
+    # ---------------------------------------------------------------------------------------------------- reads
+
+    def read(self, ticket: int) -> None:
+        """Find out from which entry on the application's state is fresh enough for a read that arrives now."""
+        if self._has_lease and self._knows_commit:
+            self._replica.reads.append(ReadIndex(ticket, self._replica.commit))
+        else:
+            self._reads.add(ticket)
+
+    @property
+    def _has_lease(self) -> bool:
+        """Whether no other node can have been elected (thesis, 6.4.1).
+
+        A successor that was asked to take over needs no election timeout to pass, however late it hears of it: from
+        then on this term has no lease.
+        """
+        if self._lease_from is None or self._may_be_replaced:
+            return False
+        return self._now - self._lease_from <= self._replica.options.lease_ticks
+
+    def end(self) -> None:
+        """This node leads no more."""
+        self._replica.reads += self._reads.give_up()
+
+    # -------------------------------------------------------------------------------------------------- members
+
+    def change_members(self, voters: Iterable[str], learners: Iterable[str]) -> Entry:
+        """Begin a change to these members; it completes itself.
+
+        Raises:
+            ChangeRefused: the members make no cluster. `NotYet`: another change is under way, or voters lack the log.
+        """
+        replica, current = self._replica, self._replica.log.configuration
+        new_voters, new_learners = tuple(sorted(set(voters))), tuple(sorted(set(learners)))
+        if not new_voters:
+            raise ChangeRefused("a cluster without voters could never decide anything: name at least one")
+        if both := set(new_voters) & set(new_learners):
+            raise ChangeRefused(f"{', '.join(sorted(both))} cannot be both voter and learner")
+        if self.successor is not None:
+            raise NotYet(f"{self.successor} is taking over: ask it, once it leads")
+        if not self._knows_commit or current.is_joint or replica.log.configuration_index > replica.commit:
+            raise NotYet("another change may be under way: try again when it is committed")
+        self._check_voters(new_voters, current)
+        outgoing = () if new_voters == current.voters else current.voters
+        return self._change(Configuration(new_voters, outgoing, new_learners))
+
+    def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
+        """Refuse voters who could elect nobody, as too few of them have the log."""
+        lacking = [voter for voter in voters if not self.match(voter)]
+        new = [voter for voter in lacking if voter not in current.voters]
+        if new:
+            raise NotYet(
+                f"{', '.join(new)} cannot vote without the log: add as a learner first, and as a voter later"
+            )
+        if len(lacking) * 2 >= len(voters):
+            raise NotYet(
+                f"too few of these voters have the log, as nothing was heard of {', '.join(lacking)}: see that it "
+                f"runs, or leave it out"
+            )
+
+    def _change(self, configuration: Configuration) -> Entry:
+        entry = self._append(configuration=configuration)
+        self._meet_members()
+        return entry
+
+    def _meet_members(self) -> None:
+        """Follow the latest configuration, committed or not (section 6)."""
+        replica = self._replica
+        members = replica.log.configuration.members | {replica.id}
+        known, next_index = self.progress, replica.log.last_index + 1
+        self.progress = {
+            member: known.get(member) or Progress(next_index, self._now) for member in sorted(members)
+        }
+        self._recoveries.forget_others(members)
+
+    def _complete_change(self) -> None:
+        """Once both majorities have the joint configuration, the old one is left."""
+        log = self._replica.log
+        current = log.configuration
+        if current.is_joint and log.configuration_index <= self._replica.commit:
+            self._change(Configuration(current.voters, (), current.learners))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this node has led its cluster into a configuration without itself."""
+        log = self._replica.log
+        return (
+            not log.configuration.has_voter(self._replica.id)
+            and log.configuration_index <= self._replica.commit
+        )
+
+    # ------------------------------------------------------------------------------------------------- transfer
+
+    def transfer(self, successor: str) -> None:
+        """Let another voter take over as soon as it has the whole log; no commands are taken meanwhile.
+
+        Raises:
+            ChangeRefused: it cannot lead.
+        """
+        replica = self._replica
+        if successor == replica.id or successor not in replica.log.configuration.voters:
+            raise ChangeRefused(f"{successor} cannot take over: name another voter")
+        self.successor, self.asked = successor, None
+        self._successor_until = self._now + replica.options.election_ticks
+        self._hand_over()
+
+    def _hand_over(self) -> None:
+        successor = self.successor
+        if successor is None or successor == self.asked:
+            return
+        if self.match(successor) == self._replica.log.last_index:
+            self._ask(successor)
+
+    def resign(self) -> None:
+        """Ask the voter that has most of the log to take over."""
+        voters = self._replica.log.configuration.voters
+        self._ask(max(voters, key=self.match))
+
+    def _ask(self, successor: str) -> None:
+        self.asked = successor
+        self._may_be_replaced = True
+        self._replica.send(successor, TimeoutNow(self._replica.term, self._replica.id))

@@ -1,0 +1,52 @@
+"""Reads that wait until the leader has confirmed that it leads, and until the application has caught up."""
+
+from __future__ import annotations
+
+import asyncio
+
+import rpcfw
+from rpcfw.raft.core import ReadIndex
+
+
+class PendingReads:
+    """The reads of this member that are under way."""
+
+    def __init__(self) -> None:
+        self._asked: dict[int, asyncio.Future[None]] = {}
+        self._early: list[tuple[int, asyncio.Future[None]]] = []
+
+    def add(self, ticket: int) -> asyncio.Future[None]:
+        """Wait for the answer to `Node.read`. Then the application may be read."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._asked[ticket] = waiter
+        return waiter
+
+    def answer(self, read: ReadIndex, applied: int, leader: str | None) -> None:
+        """The node has answered."""
+        waiter = self._asked.pop(read.ticket)
+        if waiter.done():
+            return
+        if read.index is None:
+            waiter.set_exception(rpcfw.Redirect(leader, retry_after_s=0.1))
+        elif read.index > applied:
+            self._early.append((read.index, waiter))
+        else:
+            waiter.set_result(None)
+
+    def on_applied(self, applied: int) -> None:
+        """The application has come so far."""
+        if self._early:
+            early, self._early = self._early, []
+            for index, waiter in early:
+                if index > applied:
+                    self._early.append((index, waiter))
+                elif not waiter.done():
+                    waiter.set_result(None)
+
+    def give_up(self, why: str) -> None:
+        """This member answers no more."""
+        waiters = [*self._asked.values(), *(waiter for _, waiter in self._early)]
+        self._asked, self._early = {}, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_exception(rpcfw.Redirect(message=why, retry_after_s=0.1))

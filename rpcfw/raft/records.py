@@ -1,0 +1,134 @@
+"""The format of a journal's segments: bytes of records and back. No I/O.
+
+A segment begins with a line that names the version. Each record has a marker, a checksum of all that follows it, the
+length of its payload, how much of the segment was synced when it was written, and its kind. All numbers are big-endian.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import struct
+import zlib
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from rpcfw.raft.core import Configuration, Entry, HardState, Snapshot
+
+VERSION = 1
+HEADER = b"raft journal %d\n" % VERSION
+
+_MARKER = b"\xabRec"
+_HEAD = struct.Struct(">4sIIQB")
+_CHECKED_FROM = 8  # the checksum covers what follows it
+_HARD_STATE, _ENTRY, _SNAPSHOT, _RESTORED = range(1, 5)
+_NO_DATA, _DATA, _CONFIGURATION = range(3)
+_HAS_VOTED, _IS_RECOVERING = 1, 2
+_TERM, _RECOVERY, _PLACE = struct.Struct(">QB"), struct.Struct(">Q"), struct.Struct(">QQ")
+
+
+class JournalDamaged(Exception):
+    """The disk has lost or changed what was synced. This node must not go on with it: it may have forgotten a promise.
+
+    Remove its directory: then it gets the log from the others before it votes again.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The log begins anew after this snapshot of the leader."""
+
+    snapshot: Snapshot
+
+
+Record: TypeAlias = HardState | Entry | Snapshot | Restored
+"""A `Snapshot` alone replaces no entries: it is the node's own."""
+
+
+def encode(record: Record, synced: int) -> bytes:
+    """One record. `synced` is how many bytes of its segment are known to be on the disk."""
+    kind, payload = _encode(record)
+    head = _HEAD.pack(_MARKER, 0, len(payload), synced, kind)
+    checksum = zlib.crc32(payload, zlib.crc32(head[_CHECKED_FROM:]))
+    return _HEAD.pack(_MARKER, checksum, len(payload), synced, kind) + payload
+
+
+def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
+    """The whole records of a segment, and where they end: what follows was torn by a crash.
+
+    Raises:
+        JournalDamaged: what follows had been synced, or another version wrote the segment.
+    """
+    records: list[Record] = []
+    end = 0
+    if segment.startswith(HEADER):
+        end = len(HEADER)
+        while (found := _find(segment, end)) is not None:
+            kind, payload, _ = found
+            records.append(_decode(kind, payload))
+            end += _HEAD.size + len(payload)
+    elif version := re.match(rb"raft journal (\d+)\n", segment):
+        raise JournalDamaged(
+            f"{name} has version {int(version[1])} of the format; this program reads {VERSION}"
+        )
+    at = segment.find(_MARKER, end)
+    while at >= 0:
+        later = _find(segment, at)
+        if later is not None and later[2] > end:
+            raise JournalDamaged(f"{name} is damaged at byte {end}, which was on the disk already")
+        at = segment.find(_MARKER, at + 1)
+    return records, end
+
+
+def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
+    """The record that begins here, if it is whole: its kind, its payload, and what was synced before it."""
+    if len(segment) < at + _HEAD.size:
+        return None
+    marker, checksum, length, synced, kind = _HEAD.unpack_from(segment, at)
+    payload = segment[at + _HEAD.size : at + _HEAD.size + length]
+    checked = zlib.crc32(payload, zlib.crc32(segment[at + _CHECKED_FROM : at + _HEAD.size]))
+    if marker != _MARKER or len(payload) != length or checksum != checked:
+        return None
+    return kind, payload, synced
+
+
+def _encode(record: Record) -> tuple[int, bytes]:
+    if isinstance(record, Entry):
+        place = _PLACE.pack(record.index, record.term)
+        if record.configuration is not None:
+            return _ENTRY, place + bytes([_CONFIGURATION]) + _encode_configuration(record.configuration)
+        if record.data is not None:
+            return _ENTRY, place + bytes([_DATA]) + record.data
+        return _ENTRY, place + bytes([_NO_DATA])
+    if isinstance(record, HardState):
+        flags = _HAS_VOTED * (record.vote is not None) + _IS_RECOVERING * (record.recovery != 0)
+        recovery = _RECOVERY.pack(record.recovery) if record.recovery else b""
+        return _HARD_STATE, _TERM.pack(record.term, flags) + recovery + (record.vote or "").encode()
+    kind, snapshot = (_RESTORED, record.snapshot) if isinstance(record, Restored) else (_SNAPSHOT, record)
+    return kind, _PLACE.pack(snapshot.index, snapshot.term) + _encode_configuration(snapshot.configuration)
+
+
+def _decode(kind: int, payload: bytes) -> Record:
+    if kind == _HARD_STATE:
+        term, flags = _TERM.unpack_from(payload)
+        rest, recovery = payload[_TERM.size :], 0
+        if flags & _IS_RECOVERING:
+            (recovery,), rest = _RECOVERY.unpack_from(rest), rest[_RECOVERY.size :]
+        return HardState(term, rest.decode() if flags & _HAS_VOTED else None, recovery)
+    index, term = _PLACE.unpack_from(payload)
+    rest = payload[_PLACE.size :]
+    if kind == _ENTRY:
+        if rest[0] == _CONFIGURATION:
+            return Entry(index, term, configuration=_decode_configuration(rest[1:]))
+        return Entry(index, term, rest[1:] if rest[0] == _DATA else None)
+    snapshot = Snapshot(index, term, _decode_configuration(rest))
+    return Restored(snapshot) if kind == _RESTORED else snapshot
+
+
+def _encode_configuration(configuration: Configuration) -> bytes:
+    return json.dumps([configuration.voters, configuration.outgoing, configuration.learners]).encode()
+
+
+def _decode_configuration(text: bytes) -> Configuration:
+    voters, outgoing, learners = json.loads(text)
+    return Configuration(tuple(voters), tuple(outgoing), tuple(learners))

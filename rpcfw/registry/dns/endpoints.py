@@ -1,0 +1,198 @@
+"""Makes endpoints of the DNS records of a name: which records count, their weights, and how long they are valid.
+
+`dns` decides when to ask. The only state kept here is the last addresses of each host, for when one of several lookups
+fails. Priorities and weights are those of RFC 2782.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import logging
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+
+from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw.registry.dns.lookup import Lookup, LookupFailed, SrvRecord
+
+log = logging.getLogger("rpcfw.registry")
+
+MAX_TARGETS = 256
+"""The largest number of SRV records of one name that are used."""
+_AT_ONCE = 16
+_FAMILIES = {"auto": ("A", "AAAA"), "4": ("A",), "6": ("AAAA",), "any": ("A", "AAAA")}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DnsOptions:
+    """How records become endpoints, and how often they are looked up. Raises ValueError.
+
+    Attributes:
+        scheme: scheme of the endpoints: tcp, tls or udp. With tls, the server's certificate must have the name that was
+            looked up, or for an SRV record its domain, unless `labels` has a ``hostname``.
+        weight: weight of endpoints from address records; SRV records have their own.
+        labels: labels of all endpoints.
+        family: ``4``, ``6``, ``any`` for both, or ``auto``: IPv6 only if there is no IPv4 address, so that a server
+            with both does not count as two.
+        min_ttl_s: the shortest time between two lookups, in seconds, above 0, whatever the TTL.
+        max_ttl_s: the longest time between two lookups.
+    """
+
+    scheme: str = "tcp"
+    weight: int = 100
+    labels: Mapping[str, str] = dataclasses.field(default_factory=lambda: MappingProxyType({}))
+    family: str = "auto"
+    min_ttl_s: float = 5.0
+    max_ttl_s: float = 300.0
+
+    def __post_init__(self) -> None:
+        if self.scheme not in NETWORK_SCHEMES:
+            raise ValueError(
+                f"scheme={self.scheme!r} has no addresses in DNS: use one of {', '.join(NETWORK_SCHEMES)}"
+            )
+        if self.family not in _FAMILIES:
+            raise ValueError(f"family={self.family!r} must be one of {', '.join(_FAMILIES)}")
+        if not 0 < self.min_ttl_s <= self.max_ttl_s:
+            raise ValueError(
+                f"min_ttl_s={self.min_ttl_s:g} and max_ttl_s={self.max_ttl_s:g}: the first must be above 0, and the "
+                "second no less"
+            )
+
+
+Ranked = tuple[Endpoint, int]
+"""An endpoint and its priority. Only the reachable endpoints with the lowest number are used."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Found:
+    """The endpoints that were found for a name.
+
+    Attributes:
+        endpoints: each with its priority; empty when the name has no records.
+        ttl_s: how long they are valid, in seconds; 0 when not known.
+        problem: that a part of them could not be looked up, or that the name does not exist; otherwise empty.
+    """
+
+    endpoints: tuple[Ranked, ...]
+    ttl_s: float
+    problem: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Host:
+    """The addresses of a host, how long they are valid, and whether the host's name exists."""
+
+    addresses: tuple[str, ...] = ()
+    ttl_s: float = 0.0
+    exists: bool = True
+
+
+class Finder:
+    """Finds the endpoints of one name.
+
+    Args:
+        name: the name to look up: its addresses, or without a `port` its SRV records.
+    """
+
+    def __init__(self, name: str, port: int | None, lookup: Lookup, options: DnsOptions) -> None:
+        self.name = name
+        self._port = port
+        self._lookup = lookup
+        self._options = options
+        self._hosts: dict[str, _Host] = {}
+
+    async def find(self) -> Found:
+        """Look the name up. Raises LookupFailed."""
+        if self._port is None:
+            return await self._by_targets()
+        host = await self._addresses(self.name)
+        weight = self._options.weight
+        endpoints = [
+            (self._endpoint(self.name, address, self._port, weight), 0) for address in host.addresses
+        ]
+        return Found(tuple(endpoints), host.ttl_s, "" if host.exists else _missing(self.name))
+
+    async def _by_targets(self) -> Found:
+        """The endpoints of SRV records. A host whose lookup fails keeps its last addresses. Fails if all lookups do."""
+        answer = await self._lookup.targets(self.name)
+        if not answer.records:
+            return Found((), answer.ttl_s or 0.0, "" if answer.exists else _missing(self.name))
+        targets = _bounded(self.name, answer.records)
+        names = sorted({target.host for target in targets})
+        gate = asyncio.Semaphore(_AT_ONCE)
+        answers = await asyncio.gather(*(self._look(name, gate) for name in names))
+        failures = [host for host in answers if isinstance(host, LookupFailed)]
+        if len(failures) == len(answers):
+            raise failures[0]
+        self._hosts = {
+            name: self._hosts.get(name, _Host()) if isinstance(host, LookupFailed) else host
+            for name, host in zip(names, answers, strict=True)
+        }
+        endpoints = self._weighted(targets)
+        if failures:
+            return Found(endpoints, 0.0, str(failures[0]))
+        ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
+        missing = [name for name, host in self._hosts.items() if not host.exists]
+        return Found(endpoints, ttl_s, _missing(missing[0]) if missing else "")
+
+    def _weighted(self, targets: Sequence[SrvRecord]) -> tuple[Ranked, ...]:
+        domain = self.name.split(".", 2)[-1]
+        endpoints: dict[str, Ranked] = {}
+        for priority, group in itertools.groupby(targets, lambda target: target.priority):
+            alike = [*group]
+            for target, share in zip(alike, _shares([target.weight for target in alike]), strict=True):
+                for address in self._hosts[target.host].addresses:
+                    endpoint = self._endpoint(domain, address, target.port, share)
+                    endpoints.setdefault(endpoint.address, (endpoint, priority))
+        return tuple(endpoints.values())
+
+    async def _look(self, host: str, gate: asyncio.Semaphore) -> _Host | LookupFailed:
+        async with gate:
+            try:
+                return await self._addresses(host)
+            except LookupFailed as error:
+                return error
+
+    async def _addresses(self, host: str) -> _Host:
+        """The addresses of a host in the chosen families. Raises LookupFailed."""
+        found: list[str] = []
+        ttls: list[float] = []
+        for kind in _FAMILIES[self._options.family]:
+            answer = await self._lookup.addresses(host, kind)
+            if not answer.exists:
+                return _Host(exists=False)
+            if answer.records:
+                found.extend(answer.records)
+                ttls.append(answer.ttl_s or 0.0)
+                if self._options.family == "auto":
+                    break
+        return _Host(tuple(found), min(ttls, default=0.0))
+
+    def _endpoint(self, name: str, address: str, port: int, weight: int) -> Endpoint:
+        labels = self._options.labels
+        if self._options.scheme == "tls" and "hostname" not in labels:
+            labels = MappingProxyType({**labels, "hostname": name.removesuffix(".")})
+        return Endpoint(self._options.scheme, address, port, weight=weight, labels=labels)
+
+
+def _missing(name: str) -> str:
+    return f"{name} does not exist in DNS"
+
+
+def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
+    """At most `MAX_TARGETS` records, those with the lowest priority numbers first."""
+    if len(targets) > MAX_TARGETS:
+        log.warning(
+            "%s has %d SRV records, more than %d: the others are ignored", name, len(targets), MAX_TARGETS
+        )
+    return sorted(targets)[:MAX_TARGETS]
+
+
+def _shares(weights: Sequence[int]) -> list[int]:
+    """Convert SRV weights. An endpoint of weight 0 gets no calls; in SRV it gets few, or equal shares if all are 0."""
+    if not any(weights):
+        return [100] * len(weights)
+    if all(weights):
+        return [*weights]
+    return [weight * 100 or 1 for weight in weights]

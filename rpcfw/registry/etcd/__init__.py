@@ -1,0 +1,222 @@
+"""`EtcdRegistry`, a registry in etcd, accessed over its JSON gateway.
+
+It joins an `etcd_lease`, which registers, an `etcd_watch` for each watched service, and a hub for the watchers. The
+keys are ``prefix/service/address``, the values the JSON of `Registration`: ``etcdctl get --prefix`` shows them. Needs
+``pip install 'rpcfw[etcd]'``, whose modules are imported when the first registry is made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING
+from urllib.parse import unquote
+
+from rpcfw._core.endpoint import without_password
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.lease_keeper import LeaseKeeper
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import (
+    LEASE_S,
+    TIMEOUT_S,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.store_connection import TLS_OPTIONS, host_and_port, tls_context
+
+if TYPE_CHECKING:
+    from rpcfw.registry.etcd.gateway import Gateway
+
+MAX_KEYS = 20_000
+"""The largest number of registrations that `EtcdRegistry.services` reads."""
+_PORT = 2379
+_OPTIONS = frozenset({"lease_s", "timeout_s", *TLS_OPTIONS})
+
+
+class EtcdRegistry:
+    """Keeps registrations in etcd 3.4 or later.
+
+    Attributes:
+        problem: why etcd cannot be reached, as a sentence; empty while it can.
+
+    Args:
+        urls: ``http://host:port`` of each member. One is used until it fails, then the next.
+        prefix: the beginning of all keys.
+        lease_s: a registration is removed this long after its server has died; rounded up to whole seconds. etcd raises
+            it to one and a half election timeouts (2 s by default).
+        timeout_s: how long `register` and `services` wait for an answer.
+        tls: settings for ``https`` URLs.
+        login: user and password, if etcd requires them.
+
+    Raises:
+        ValueError: a URL or time cannot be used.
+        ImportError: aiohttp is not installed.
+    """
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        *,
+        prefix: str = "rpcfw",
+        lease_s: float = LEASE_S,
+        timeout_s: float = TIMEOUT_S,
+        tls: ssl.SSLContext | None = None,
+        login: tuple[str, str] | None = None,
+    ) -> None:
+        if not urls:
+            raise ValueError("an etcd registry needs the URL of a member: http://127.0.0.1:2379")
+        for url in urls:
+            if not url.startswith(("http://", "https://")):
+                raise ValueError(f"{url!r} is not the URL of an etcd member: write http://127.0.0.1:2379")
+        self.problem = ""
+        self._prefix = prefix.strip("/") or "rpcfw"
+        self._lease_s = lease_s
+        self._timeout_s = timeout_s
+        self._gateway = _gateway(urls, timeout_s, tls, login)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(self._set_problem)
+        self._followers: dict[str, asyncio.Task[None]] = {}
+        self._ending: set[asyncio.Task[None]] = set()
+        self._lease_keeper: LeaseKeeper | None = None
+
+    @classmethod
+    def from_url(cls, url: str) -> EtcdRegistry:
+        """Read ``etcd://user:password@host:port,host:port/prefix?lease_s=10&timeout_s=5``.
+
+        Without a user, those of etcdctl are used: ETCDCTL_USER and ETCDCTL_PASSWORD in the environment. ``ca``, or
+        ``cert`` and ``key`` with it, name files and make it TLS. Raises ValueError that names what is wrong.
+        """
+        parts, options = split_options(url, "etcd", _OPTIONS)
+        user, _, hosts = parts.netloc.rpartition("@")
+        tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
+        scheme = "https" if tls is not None else "http"
+        members = [_member(url, member) for member in (hosts or "127.0.0.1").split(",")]
+        return cls(
+            [f"{scheme}://{member}" for member in members],
+            prefix=parts.path,
+            lease_s=seconds(url, "lease_s", options.get("lease_s", str(LEASE_S))),
+            timeout_s=seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S))),
+            tls=tls,
+            login=_login(url, user),
+        )
+
+    def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
+        """See `Registry.register`."""
+        if self._lease_keeper is None:
+            from rpcfw.registry.etcd.lease import EtcdLeaseStore
+
+            self._lease_keeper = LeaseKeeper(
+                EtcdLeaseStore(self._gateway, self._prefix, self._lease_s),
+                lease_s=self._lease_s,
+                timeout_s=self._timeout_s,
+                report=lambda problem: self._problems.report("registrations", problem),
+                rng=new_rng(),
+            )
+        return self._lease_keeper.register(registration)
+
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+        """See `Registry.watch`. Watchers of one service share one stream."""
+        return self._hub.watch(service)
+
+    async def services(self) -> frozenset[str]:
+        """See `Registry.services`. Raises RpcError UNAVAILABLE."""
+        from rpcfw.registry.etcd.gateway import RangeResponse
+        from rpcfw.registry.etcd.keys import folder_of, range_of, service_of
+
+        body = {**range_of(folder_of(self._prefix)), "keys_only": True, "limit": MAX_KEYS}
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                ranged = await self._gateway.ask("kv/range", body, RangeResponse)
+        except StoreUnavailable as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from error
+        except TimeoutError:
+            raise RpcError(Code.UNAVAILABLE, f"etcd does not answer within {self._timeout_s:g} s") from None
+        return frozenset(service_of(self._prefix, entry.key) for entry in ranged.kvs) - {""}
+
+    async def close(self) -> None:
+        """See `Registry.close`. Registrations are removed if etcd can be reached."""
+        if self._lease_keeper is not None:
+            await self._lease_keeper.close()
+        self._hub.close()
+        await end_all([*self._followers.values(), *self._ending])
+        self._followers.clear()
+        await self._gateway.close()
+
+    # ------------------------------------------------------------------------------------ watched services
+
+    def _first_watcher(self, service: str) -> None:
+        from rpcfw.registry.etcd.watch import EtcdFollower
+
+        follower = EtcdFollower(
+            self._gateway,
+            self._prefix,
+            service,
+            grace_s=self._lease_s,
+            publish=lambda registrations: self._hub.publish(service, registrations),
+        )
+
+        def report(problem: str) -> None:
+            self._problems.report(service, problem)
+
+        task = asyncio.create_task(follower.run(report, new_rng()), name=f"rpcfw watch of {service}")
+        self._followers[service] = task
+
+    def _last_watcher(self, service: str) -> None:
+        task = self._followers.pop(service, None)
+        if task is not None:
+            task.cancel()
+            self._ending.add(task)
+            task.add_done_callback(self._ending.discard)
+        self._hub.forget(service)
+        self._problems.report(service, "")
+
+    def _set_problem(self, problem: str) -> None:
+        self.problem = problem
+
+
+def _gateway(
+    urls: Sequence[str], timeout_s: float, tls: ssl.SSLContext | None, login: tuple[str, str] | None
+) -> Gateway:
+    try:
+        from rpcfw.registry.etcd.gateway import Gateway
+        from rpcfw.registry.etcd.login import EtcdLogin
+    except ModuleNotFoundError as error:
+        raise ImportError(f"a registry in etcd needs {error.name}: pip install 'rpcfw[etcd]'") from error
+    # So that at least two members are tried within the timeout of a call.
+    timeout_s /= min(2, len(urls))
+    return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
+
+
+def _member(url: str, member: str) -> str:
+    """``host:port`` of one member, with etcd's default port when none is given. Raises ValueError."""
+    try:
+        host, port = host_and_port(member, _PORT)
+    except ValueError as error:
+        raise ValueError(f"{without_password(url)!r}: {error}") from None
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _login(url: str, user: str) -> tuple[str, str] | None:
+    """User and password from a URL, or from etcdctl's environment variables. Raises ValueError."""
+    if user:
+        name, colon, password = (unquote(part) for part in user.partition(":"))
+    else:
+        name, colon, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+    if name and not colon:
+        password = os.environ.get("ETCDCTL_PASSWORD", "")
+    if not user and not password:
+        return None  # etcdctl would prompt for the password
+    if name and not password:
+        raise ValueError(
+            f"{without_password(url)!r}: the user {name!r} lacks a password: write etcd://{name}:PASSWORD@HOST, or set "
+            "ETCDCTL_PASSWORD in the environment"
+        )
+    return (name, password) if name else None

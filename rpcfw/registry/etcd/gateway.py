@@ -1,0 +1,266 @@
+"""A client of etcd's JSON gateway: requests and watches over HTTP, at several members in turn.
+
+The size of an answer is bounded, and every failure is a `StoreUnavailable` whose message says where and why
+(`etcd_errors`). What the answers mean is decided in `etcd_lease` and `etcd_watch`.
+Needs aiohttp. Source: etcd's documentation, "gRPC gateway" (3.4), whose numbers come as strings and keys as base64.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import ssl
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, TypeVar
+
+import aiohttp
+import msgspec
+
+from rpcfw.registry.etcd.errors import ErrorBody, EtcdRefusal, refusal, translated
+from rpcfw.registry.etcd.login import PATH, AuthenticateResponse, EtcdLogin
+from rpcfw.registry.remote import StoreUnavailable
+
+MAX_ANSWER_BYTES = 16 * 1024 * 1024
+"""The largest response, and the largest message of a watch, that is accepted."""
+
+T = TypeVar("T")
+
+
+class ResponseHeader(msgspec.Struct, frozen=True):
+    """The header of each response. etcd omits fields that are zero."""
+
+    cluster_id: str = ""
+    revision: int = 0
+    raft_term: int = 0
+
+
+class KeyValue(msgspec.Struct, frozen=True):
+    """A key and its value. msgspec decodes their base64."""
+
+    key: bytes = b""
+    value: bytes = b""
+    mod_revision: int = 0
+    lease: int = 0
+
+
+class WatchEvent(msgspec.Struct, frozen=True):
+    """A change of a key: ``DELETE``, or a put, whose type etcd omits."""
+
+    kv: KeyValue
+    type: str = "PUT"
+
+
+class LeaseGrantResponse(msgspec.Struct, frozen=True):
+    """A lease: its ID, and its time to live in seconds, which is 0 when the lease does not exist."""
+
+    ID: int = 0
+    TTL: int = 0
+
+
+class KeepAliveResponse(msgspec.Struct, frozen=True):
+    """The response to a keepalive, which is a stream of one message."""
+
+    result: LeaseGrantResponse
+
+
+class RangeResponse(msgspec.Struct, frozen=True):
+    """The response to a range request."""
+
+    header: ResponseHeader = ResponseHeader()
+    kvs: list[KeyValue] = []
+
+
+class _RangeInTxn(msgspec.Struct, frozen=True):
+    response_range: RangeResponse = RangeResponse()
+
+
+class TxnResponse(msgspec.Struct, frozen=True):
+    """The response to a transaction, and to other requests of which only the header is needed."""
+
+    header: ResponseHeader = ResponseHeader()
+    responses: list[_RangeInTxn] = []
+
+
+class WatchResponse(msgspec.Struct, frozen=True):
+    """A message of a watch."""
+
+    header: ResponseHeader = ResponseHeader()
+    created: bool = False
+    canceled: bool = False
+    compact_revision: int = 0
+    cancel_reason: str = ""
+    events: list[WatchEvent] = []
+
+
+class _StreamMessage(msgspec.Struct, frozen=True):
+    result: WatchResponse | None = None
+    error: ErrorBody | None = None
+
+
+def base64_of(data: bytes | str) -> str:
+    """The encoding of keys and values in requests."""
+    return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
+
+
+def _headers(token: str) -> dict[str, str]:
+    return {"Authorization": token} if token else {}
+
+
+class Gateway:
+    """A connection to etcd. One member is used until it fails, then the next. The first request opens it.
+
+    Args:
+        urls: ``http://host:port`` of each member.
+        timeout_s: timeout of one request to one member.
+        tls: settings for ``https``.
+        login: the user, if etcd requires one.
+    """
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        *,
+        timeout_s: float,
+        tls: ssl.SSLContext | None = None,
+        login: EtcdLogin | None = None,
+    ) -> None:
+        self._urls = tuple(urls)
+        self._current = 0
+        self._timeout_s = timeout_s
+        self._tls = tls
+        self._login = login
+        self._session: aiohttp.ClientSession | None = None
+        self._closed = False
+
+    async def ask(self, path: str, body: dict[str, Any], answer: type[T]) -> T:
+        """One request. Raises `EtcdRefusal` when a member refuses it, and `StoreUnavailable` when none answers."""
+        problems = []
+        for _ in self._urls:
+            url = self._urls[self._current]
+            try:
+                return await self._ask_as_user(url, path, body, answer)
+            except EtcdRefusal:
+                raise
+            except StoreUnavailable as error:
+                problems.append(str(error))
+                self.leave(url)
+        raise StoreUnavailable("; ".join(problems))
+
+    async def _ask_as_user(self, url: str, path: str, body: dict[str, Any], answer: type[T]) -> T:
+        """Send a request, and again with a new token if etcd says that the token is the problem."""
+        token = await self._token(url)
+        try:
+            return await self._ask(url, path, body, answer, token)
+        except EtcdRefusal as refused:
+            if self._login is None or not refused.of_token:
+                raise
+            self._login.forget(token)
+        return await self._ask(url, path, body, answer, await self._token(url))
+
+    async def _token(self, url: str) -> str:
+        if self._login is None:
+            return ""
+        return await self._login.token(lambda body: self._ask(url, PATH, body, AuthenticateResponse))
+
+    async def _ask(self, url: str, path: str, body: dict[str, Any], answer: type[T], token: str = "") -> T:
+        async with (
+            translated(url),
+            asyncio.timeout(self._timeout_s),
+            self._opened().post(
+                f"{url}/v3/{path}", json=body, ssl=self._tls or True, headers=_headers(token)
+            ) as response,
+        ):
+            data = bytearray()
+            async for chunk in response.content.iter_any():
+                data += chunk
+                if len(data) > MAX_ANSWER_BYTES:
+                    raise StoreUnavailable(
+                        f"etcd at {url} answers {path} with more than {MAX_ANSWER_BYTES:,} bytes"
+                    )
+            if response.status != 200:
+                raise refusal(url, response.status, bytes(data))
+            return msgspec.json.decode(data, type=answer, strict=False)
+
+    @contextlib.asynccontextmanager
+    async def watch(self, create: dict[str, Any]) -> AsyncIterator[Stream]:
+        """Open a watch at the current member. An error inside the block switches to the next member."""
+        url = self._urls[self._current]
+        endless = aiohttp.ClientTimeout(total=None, sock_connect=self._timeout_s)
+        request = {"create_request": create}
+        token = ""
+        try:
+            token = await self._token(url)
+            async with translated(url):
+                async with asyncio.timeout(self._timeout_s):
+                    response = await self._opened().post(
+                        f"{url}/v3/watch",
+                        json=request,
+                        ssl=self._tls or True,
+                        timeout=endless,
+                        headers=_headers(token),
+                    )
+                async with response:
+                    if response.status != 200:
+                        raise refusal(url, response.status, await response.content.read(4096))
+                    yield Stream(url, response.content)
+        except StoreUnavailable as error:
+            if self._login is not None and isinstance(error, EtcdRefusal):
+                self._login.forget(token)  # etcd does not say whether the token was the reason
+            self.leave(url)
+            raise
+
+    def leave(self, url: str = "") -> None:
+        """Use the next member from now on. With a URL, only if that member is still the current one."""
+        if not url or self._urls[self._current] == url:
+            self._current = (self._current + 1) % len(self._urls)
+
+    async def close(self) -> None:
+        """Close all connections. May be called again."""
+        self._closed = True
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+
+    def _opened(self) -> aiohttp.ClientSession:
+        if self._closed:
+            raise StoreUnavailable("the registry is closed")
+        if self._session is None:
+            # No limit: each watch needs its own connection, and there are as many as watched services.
+            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
+        return self._session
+
+
+class Stream:
+    """The messages of one watch."""
+
+    def __init__(self, url: str, content: aiohttp.StreamReader) -> None:
+        self._url = url
+        self._content = content
+        self._decoder = msgspec.json.Decoder(_StreamMessage, strict=False)
+        self._buffer = bytearray()
+        self._searched = 0
+
+    async def next(self) -> WatchResponse:
+        """Wait for the next message. Cancelling loses none. Raises `StoreUnavailable` when the watch breaks or ends."""
+        while True:
+            end = self._buffer.find(b"\n", self._searched)
+            if end >= 0:
+                line = bytes(self._buffer[:end])
+                del self._buffer[: end + 1]
+                self._searched = 0
+                message = self._decoder.decode(line)
+                if message.error is not None:
+                    raise StoreUnavailable(f"etcd at {self._url} ends the watch: {message.error.message}")
+                if message.result is not None:
+                    return message.result
+                continue
+            self._searched = len(self._buffer)
+            if self._searched > MAX_ANSWER_BYTES:
+                raise StoreUnavailable(
+                    f"etcd at {self._url} sends a message of more than {MAX_ANSWER_BYTES:,} bytes"
+                )
+            chunk = await self._content.readany()
+            if not chunk:
+                raise StoreUnavailable(f"etcd at {self._url} has ended the watch")
+            self._buffer += chunk

@@ -1,0 +1,89 @@
+"""The `LeaseStore` for etcd. All registrations of one process share one lease, which one request renews.
+
+etcd deletes the keys when the lease expires. A process that registers a key which exists takes it over with its own
+lease, so nothing here deletes a key that is not under the lease of this process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import ceil
+from typing import Any
+
+from rpcfw.registry.etcd.errors import NOT_FOUND, EtcdRefusal
+from rpcfw.registry.etcd.gateway import Gateway, KeepAliveResponse, LeaseGrantResponse, TxnResponse, base64_of
+from rpcfw.registry.etcd.keys import key_of
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import bytes_of
+
+_OPERATIONS = 100
+"""Keys read in one transaction. etcd allows 128 operations."""
+
+
+class EtcdLeaseStore:
+    """Keeps registrations under one lease, which is granted with the first."""
+
+    def __init__(self, gateway: Gateway, prefix: str, lease_s: float) -> None:
+        self._gateway = gateway
+        self._prefix = prefix
+        self._ttl_s = max(1, ceil(lease_s))
+        self._id = 0
+
+    async def put(self, registration: Registration) -> None:
+        """Put the key, under a new lease if the old one has expired."""
+        if self._id:
+            try:
+                await self._put(registration)
+                return
+            except EtcdRefusal as refused:
+                if refused.code != NOT_FOUND:
+                    raise
+                self._id = 0
+        granted = await self._gateway.ask("lease/grant", {"TTL": self._ttl_s}, LeaseGrantResponse)
+        self._id = granted.ID
+        await self._put(registration)
+
+    async def _put(self, registration: Registration) -> None:
+        key, value = key_of(self._prefix, registration), bytes_of(registration)
+        body = {"key": base64_of(key), "value": base64_of(value), "lease": str(self._id)}
+        await self._gateway.ask("kv/put", body, TxnResponse)
+
+    async def remove(self, registration: Registration) -> None:
+        """Delete the key if it is under our lease."""
+        if not self._id:
+            return
+        key = base64_of(key_of(self._prefix, registration))
+        body = {
+            "compare": [{"target": "LEASE", "result": "EQUAL", "key": key, "lease": str(self._id)}],
+            "success": [{"request_delete_range": {"key": key}}],
+        }
+        await self._gateway.ask("kv/txn", body, TxnResponse)
+
+    async def renew(self, registrations: Collection[Registration]) -> list[str]:
+        """Renew the lease, then check that the keys exist: one may have been deleted, or etcd may have lost data."""
+        if not self._id:
+            return [registration.key for registration in registrations]
+        kept = await self._gateway.ask("lease/keepalive", {"ID": str(self._id)}, KeepAliveResponse)
+        if not kept.result.TTL:
+            self._id = 0
+            return [registration.key for registration in registrations]
+        missing: list[str] = []
+        wanted = {key_of(self._prefix, registration): registration.key for registration in registrations}
+        keys = [*wanted]
+        for start in range(0, len(keys), _OPERATIONS):
+            some = keys[start : start + _OPERATIONS]
+            reads: list[dict[str, Any]] = [
+                {"request_range": {"key": base64_of(key), "keys_only": True}} for key in some
+            ]
+            done = await self._gateway.ask("kv/txn", {"success": reads}, TxnResponse)
+            there = {
+                entry.key.decode() for response in done.responses for entry in response.response_range.kvs
+            }
+            missing += [wanted[key] for key in some if key not in there]
+        return missing
+
+    async def end(self) -> None:
+        """Revoke the lease."""
+        if self._id:
+            gone, self._id = self._id, 0
+            await self._gateway.ask("lease/revoke", {"ID": str(gone)}, TxnResponse)

@@ -1,0 +1,198 @@
+"""Follows the registrations of one service in etcd: reads its range once, then watches from the next revision on.
+
+After a lost connection the watch resumes at the same revision. If the history it needs was compacted, the range is read
+again. If etcd has lost its data, known registrations are kept for the length of a lease, so that servers can register
+again. The range is also read periodically, in case a watch has stopped silently. Source: etcd's documentation, "KV API
+guarantees" and "Interacting with etcd: watch historical changes of keys".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import random
+from collections.abc import Callable
+
+import msgspec
+
+from rpcfw.registry.etcd.errors import EtcdRefusal, fix
+from rpcfw.registry.etcd.gateway import (
+    Gateway,
+    KeyValue,
+    RangeResponse,
+    ResponseHeader,
+    Stream,
+    WatchResponse,
+)
+from rpcfw.registry.etcd.keys import folder_of, range_of
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import Backoff, EntryReader, StoreUnavailable
+from rpcfw.registry.snapshots import MAX_REGISTRATIONS
+
+log = logging.getLogger("rpcfw.registry")
+
+CHECK_S = 10.0
+"""Interval at which the range is read beside the watch. A watch that dies silently is noticed within it."""
+_CHECK_AFTER_BREAK_S = 2.0
+"""After a lost connection the range is read after a random time up to this, so that clients do not all read at once."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Lost:
+    """A registration from before etcd lost its data."""
+
+    registration: Registration
+    until: float
+
+
+class EtcdFollower:
+    """Follows one service and publishes each change.
+
+    Args:
+        gateway: the connection to etcd.
+        prefix: the beginning of all keys.
+        service: its name.
+        grace_s: how long registrations are kept after etcd has lost its data.
+        publish: called with all registrations after each change.
+    """
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        prefix: str,
+        service: str,
+        *,
+        grace_s: float,
+        publish: Callable[[frozenset[Registration]], None],
+    ) -> None:
+        self._gateway = gateway
+        self._folder = folder_of(prefix, service)
+        self._service = service
+        self._grace_s = grace_s
+        self._publish = publish
+        self._entries = EntryReader("etcd")
+        self._known: dict[bytes, Registration] = {}
+        self._lost: dict[bytes, _Lost] = {}
+        self._head: ResponseHeader | None = None
+        """Header of the last response: the revision up to which everything is known, and the cluster it belongs to."""
+        self._to_read = True
+        """The range has to be read before the watch can start or resume."""
+        self._check_at = 0.0
+        self._fault = ""
+
+    async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
+        """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
+        loop = asyncio.get_running_loop()
+        backoff = Backoff(rng)
+        while True:
+            try:
+                if self._to_read:
+                    self._take_over(await self._range())
+                    self._check_at = loop.time() + CHECK_S
+                else:
+                    self._check_at = loop.time() + rng.uniform(0.0, _CHECK_AFTER_BREAK_S)
+                create = {**range_of(self._folder), "start_revision": str(self._revision + 1)}
+                async with self._gateway.watch(create) as stream:
+                    while True:
+                        message = await self._message(stream)
+                        if message.created:
+                            backoff.reset()
+                            report("")
+                        if not self._apply(message):
+                            break
+            except StoreUnavailable as error:
+                report(str(error))
+                await asyncio.sleep(backoff.next_s())
+            except Exception as error:  # a bug here must not end the watch
+                problem = f"watching {self._service} in etcd failed with {error!r}: please report this"
+                if problem != self._fault:
+                    self._fault = problem
+                    log.exception("watching %s in etcd failed", self._service)
+                report(problem)
+                await asyncio.sleep(backoff.next_s())
+
+    async def _message(self, stream: Stream) -> WatchResponse:
+        """The next message of the watch. Meanwhile, expire lost registrations and read the range when it is time."""
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                async with asyncio.timeout_at(
+                    min([self._check_at, *(lost.until for lost in self._lost.values())])
+                ):
+                    return await stream.next()
+            except TimeoutError:
+                pass
+            self._lost = {key: lost for key, lost in self._lost.items() if lost.until > loop.time()}
+            self._publish_all()
+            if loop.time() >= self._check_at:
+                before = self._known
+                self._take_over(await self._range())
+                self._check_at = loop.time() + CHECK_S
+                if self._known != before:
+                    raise StoreUnavailable(
+                        f"etcd did not report a change of {self._service}: opening a new watch"
+                    )
+
+    async def _range(self) -> RangeResponse:
+        body = {**range_of(self._folder), "limit": MAX_REGISTRATIONS + 1}
+        return await self._gateway.ask("kv/range", body, RangeResponse)
+
+    @property
+    def _revision(self) -> int:
+        return self._head.revision if self._head is not None else 0
+
+    def _is_other_history(self, head: ResponseHeader) -> bool:
+        """Whether revisions from before mean nothing here: it is another cluster, or one that has lost its data."""
+        known = self._head
+        return known is not None and (
+            head.cluster_id != known.cluster_id
+            or head.revision < known.revision
+            or head.raft_term < known.raft_term
+        )
+
+    def _take_over(self, ranged: RangeResponse) -> None:
+        """Take over the result of a range request."""
+        if self._is_other_history(ranged.header):
+            until = asyncio.get_running_loop().time() + self._grace_s
+            self._lost |= {key: _Lost(registration, until) for key, registration in self._known.items()}
+        self._known = {}
+        for entry in ranged.kvs:
+            self._put(entry)
+        self._head = ranged.header
+        self._to_read = False
+        self._publish_all()
+
+    def _apply(self, message: WatchResponse) -> bool:
+        """Apply a message of the watch, without changes known already. False when the watch has to be opened again."""
+        if message.canceled and not message.compact_revision:
+            reason = message.cancel_reason or "without a reason"
+            raise EtcdRefusal(f"etcd cancels the watch of {self._service}: {reason}{fix(reason)}", 0)
+        if message.canceled or (message.created and self._is_other_history(message.header)):
+            self._to_read = True
+            return False
+        assert self._head is not None
+        new_events = [event for event in message.events if event.kv.mod_revision > self._head.revision]
+        for event in new_events:
+            if event.type == "DELETE":
+                self._known.pop(event.kv.key, None)
+                self._lost.pop(event.kv.key, None)
+            else:
+                self._put(event.kv)
+        if new_events:
+            # A message has whole revisions, but its header may be ahead of the events that have been sent.
+            self._head = msgspec.structs.replace(message.header, revision=new_events[-1].kv.mod_revision)
+            self._publish_all()
+        return True
+
+    def _put(self, entry: KeyValue) -> None:
+        address = entry.key.decode(errors="replace").removeprefix(self._folder)
+        registration = self._entries.read(self._service, f"{self._service}/{address}", entry.value)
+        self._lost.pop(entry.key, None)
+        self._known.pop(entry.key, None)
+        if registration is not None and len(self._known) <= MAX_REGISTRATIONS:
+            self._known[entry.key] = registration
+
+    def _publish_all(self) -> None:
+        lost = {key: lost.registration for key, lost in self._lost.items()}
+        self._publish(frozenset({**lost, **self._known}.values()))

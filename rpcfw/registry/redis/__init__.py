@@ -1,0 +1,232 @@
+"""`RedisRegistry`, a registry in Redis.
+
+It joins a `redis_store`, which registers, a `redis_watch` for each watched service, the channel on which changes are
+published, and a hub for the watchers. `redis_scripts` has the format of the keys. Needs ``pip install 'rpcfw[redis]'``,
+whose modules are imported when the first registry is made. Redis Cluster is not supported, since a script uses keys of
+several slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import AsyncGenerator
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING
+from urllib.parse import urlencode, urlunsplit
+
+from rpcfw._core.endpoint import without_password
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.lease_keeper import LeaseKeeper
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import (
+    LEASE_S,
+    TIMEOUT_S,
+    Backoff,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.store_connection import TLS_OPTIONS, tls_context
+
+if TYPE_CHECKING:
+    from rpcfw.registry.redis.store import RedisServer
+    from rpcfw.registry.redis.watch import RedisFollower
+
+log = logging.getLogger("rpcfw.registry")
+
+_TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"), strict=True))
+"""Options for TLS, with redis-py's names for them."""
+_SENTINEL = ("sentinel", "sentinel_user", "sentinel_password")
+_OPTIONS = frozenset({"lease_s", "timeout_s", "prefix", *_TLS, *_SENTINEL})
+
+
+class RedisRegistry:
+    """Keeps registrations in Redis 5 or later.
+
+    Attributes:
+        problem: why Redis cannot be reached, or which permission is missing, as a sentence; empty while everything
+            works.
+
+    Args:
+        url: in redis-py's form: ``redis://user:password@host:port/0``, or ``rediss://`` for TLS. With the option
+            ``sentinel=NAME`` the hosts are Sentinels, which know the address of the primary NAME; ``sentinel_user`` and
+            ``sentinel_password`` are the login for them.
+        prefix: the beginning of all keys.
+        lease_s: a registration is removed this long after its server has died.
+        timeout_s: how long `register` and `services` wait for an answer.
+
+    Raises:
+        ValueError: a URL or time cannot be used.
+        ImportError: redis-py is not installed.
+    """
+
+    def __init__(
+        self, url: str, *, prefix: str = "rpcfw", lease_s: float = LEASE_S, timeout_s: float = TIMEOUT_S
+    ) -> None:
+        self.problem = ""
+        self._prefix = prefix or "rpcfw"
+        self._lease_s = lease_s
+        self._timeout_s = timeout_s
+        self._server = _server(url, self._prefix, timeout_s)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(self._set_problem)
+        self._followers: dict[str, tuple[RedisFollower, asyncio.Task[None]]] = {}
+        self._listening: asyncio.Task[None] | None = None
+        self._ending: set[asyncio.Task[None]] = set()
+        self._lease_keeper: LeaseKeeper | None = None
+
+    @classmethod
+    def from_url(cls, url: str) -> RedisRegistry:
+        """Read ``redis://host:port/0?lease_s=10&timeout_s=5&prefix=rpcfw``; ``sentinel=NAME`` as for the constructor.
+
+        With ``rediss://``, ``ca``, ``cert`` and ``key`` name files. Raises ValueError that names what is wrong.
+        """
+        scheme = "rediss" if url.startswith("rediss:") else "redis"
+        parts, options = split_options(url, scheme, _OPTIONS)
+        shown = without_password(url)
+        database = parts.path.strip("/")
+        if database and not (database.isascii() and database.isdigit()):
+            raise ValueError(f"{shown!r}: the path is the number of a database: redis://127.0.0.1:6379/0")
+        if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
+            raise ValueError(f"{shown!r}: {tls[0]} is for TLS: write rediss://")
+        if scheme == "rediss":
+            # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
+            tls_context(url, options)
+        if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
+            raise ValueError(f"{shown!r}: {orphans[0]} is for Sentinels: name the primary with sentinel=NAME")
+        if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:
+            raise ValueError(f"{shown!r}: several hosts are Sentinels: name the primary with sentinel=NAME")
+        query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
+        return cls(
+            urlunsplit((scheme, parts.netloc or "127.0.0.1", parts.path, urlencode(query), "")),
+            prefix=options.get("prefix", "rpcfw"),
+            lease_s=seconds(url, "lease_s", options.get("lease_s", str(LEASE_S))),
+            timeout_s=seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S))),
+        )
+
+    def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
+        """See `Registry.register`."""
+        if self._lease_keeper is None:
+            from rpcfw.registry.redis.store import RedisLeaseStore
+
+            rng = new_rng()
+            self._lease_keeper = LeaseKeeper(
+                RedisLeaseStore(
+                    self._server,
+                    self._prefix,
+                    self._lease_s,
+                    rng,
+                    report=lambda problem: self._problems.report("publishing changes", problem),
+                ),
+                lease_s=self._lease_s,
+                timeout_s=self._timeout_s,
+                report=lambda problem: self._problems.report("registrations", problem),
+                rng=rng,
+            )
+        return self._lease_keeper.register(registration)
+
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+        """See `Registry.watch`. Watchers of one service share one follower."""
+        return self._hub.watch(service)
+
+    async def services(self) -> frozenset[str]:
+        """See `Registry.services`. Raises RpcError UNAVAILABLE."""
+        try:
+            return await self._server.services()
+        except StoreUnavailable as error:
+            raise RpcError(Code.UNAVAILABLE, str(error)) from error
+
+    async def close(self) -> None:
+        """See `Registry.close`. Registrations are removed if Redis can be reached."""
+        if self._lease_keeper is not None:
+            await self._lease_keeper.close()
+        self._hub.close()
+        tasks = [*self._ending, *(task for _, task in self._followers.values())]
+        if self._listening is not None:
+            tasks.append(self._listening)
+        await end_all(tasks)
+        self._followers.clear()
+        self._listening = None
+        await self._server.close()
+
+    # ------------------------------------------------------------------------------------ watched services
+
+    def _first_watcher(self, service: str) -> None:
+        from rpcfw.registry.redis.watch import RedisFollower
+
+        follower = RedisFollower(
+            self._server,
+            service,
+            grace_s=self._lease_s,
+            publish=lambda registrations: self._hub.publish(service, registrations),
+        )
+
+        def report(problem: str) -> None:
+            self._problems.report(service, problem)
+
+        rng = new_rng()
+        task = asyncio.create_task(follower.run(report, rng), name=f"rpcfw watch of {service}")
+        self._followers[service] = (follower, task)
+        if self._listening is None:
+            self._listening = asyncio.create_task(self._listen(rng), name="rpcfw changes in redis")
+
+    def _last_watcher(self, service: str) -> None:
+        if service in self._followers:
+            _, task = self._followers.pop(service)
+            self._end(task)
+        if not self._followers and self._listening is not None:
+            self._end(self._listening)
+            self._listening = None
+            self._problems.report("receiving changes", "")
+        self._hub.forget(service)
+        self._problems.report(service, "")
+
+    def _end(self, task: asyncio.Task[None]) -> None:
+        task.cancel()
+        self._ending.add(task)
+        task.add_done_callback(self._ending.discard)
+
+    async def _listen(self, rng: random.Random) -> None:
+        """Wake the follower of each changed service. Without the channel changes arrive later: followers also poll."""
+        from rpcfw.registry.redis.errors import PermissionMissing
+
+        backoff = Backoff(rng)
+        while True:
+            try:
+                async with self._server.changes() as changes:
+                    while True:
+                        service = await changes.next()
+                        self._problems.report("receiving changes", "")
+                        backoff.reset()
+                        self._wake(service)
+            except PermissionMissing as forbidden:
+                self._problems.report(
+                    "receiving changes", f"{forbidden}; until then changes are noticed later"
+                )
+            except StoreUnavailable as error:
+                log.debug("the subscription to changes ended: %s", error)
+                self._wake()  # they find out whether Redis can be reached
+            await asyncio.sleep(backoff.next_s())
+
+    def _wake(self, service: str = "") -> None:
+        """Make the follower of a service read now, or all followers."""
+        for watched, (follower, _) in self._followers.items():
+            if service in ("", watched):
+                follower.wake()
+
+    def _set_problem(self, problem: str) -> None:
+        self.problem = problem
+
+
+def _server(url: str, prefix: str, timeout_s: float) -> RedisServer:
+    try:
+        from rpcfw.registry.redis.store import RedisServer
+    except ModuleNotFoundError as error:
+        raise ImportError(f"a registry in redis needs {error.name}: pip install 'rpcfw[redis]'") from error
+    return RedisServer(url, prefix=prefix, timeout_s=timeout_s)

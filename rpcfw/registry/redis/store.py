@@ -1,0 +1,188 @@
+"""The connection of a registry to Redis: scripts, the subscription to changes, and the `LeaseStore`.
+
+Every failure is a `StoreUnavailable` whose message says where and why. Needs redis-py, whose own retries are off: the
+callers decide when to try again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Callable, Collection
+from typing import Any, cast
+
+from redis.exceptions import RedisError
+
+from rpcfw.registry.redis.client import open_clients
+from rpcfw.registry.redis.errors import forbidden, is_read_only, unavailable
+from rpcfw.registry.redis.scripts import PUT, READ, REMOVE, SERVICES, channel_of, keys_of, services_of
+from rpcfw.registry.registration import MAX_REGISTRATION_BYTES, Registration
+from rpcfw.registry.remote import StoreUnavailable, bytes_of
+from rpcfw.registry.snapshots import MAX_REGISTRATIONS
+
+MAX_SERVICES = 20_000
+SILENCE_S = 5.0
+"""After this time without a change the server is pinged, and has as long again to answer."""
+_AT_ONCE = 4
+"""Maximum concurrent requests; each has a connection."""
+_OWNER_BITS = 64
+_PUBLISHED = b"OK"
+
+
+class RedisServer:
+    """One Redis server, or the primary of several. The first request connects.
+
+    Args:
+        url: see `RedisRegistry`.
+        prefix: the beginning of all keys.
+        timeout_s: timeout of one request.
+    """
+
+    def __init__(self, url: str, *, prefix: str, timeout_s: float) -> None:
+        self._clients = open_clients(url, timeout_s)
+        self._prefix = prefix
+        self._timeout_s = timeout_s
+        self._turn = asyncio.Semaphore(_AT_ONCE)
+
+    async def run(self, script: str, keys: tuple[str, ...], *arguments: str | bytes) -> Any:
+        """Run a script. Raises `StoreUnavailable`."""
+        async with self._turn:
+            with self._translated():
+                async with asyncio.timeout(self._timeout_s):
+                    try:
+                        return await cast(Any, self._clients.redis.eval(script, len(keys), *keys, *arguments))
+                    except RedisError as error:
+                        if is_read_only(error):
+                            # Another server is the primary now. New connections ask the Sentinels again.
+                            await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
+                        raise
+
+    def refusal(self, said: bytes) -> str:
+        """The message for a missing permission that a script has returned."""
+        return str(forbidden(self._clients.name, self._prefix, said.decode(errors="replace")))
+
+    async def read(self, service: str) -> tuple[str, list[tuple[str, bytes, float]]]:
+        """The epoch, which is empty when Redis has no registrations, and the entries of a service.
+
+        An entry is the address, the JSON, and the seconds left of the lease. Raises `StoreUnavailable`.
+        """
+        limit, longest = str(MAX_REGISTRATIONS + 1), str(MAX_REGISTRATION_BYTES + 100)
+        epoch, *flat = await self.run(READ, keys_of(self._prefix, service), limit, longest)
+        rows = zip(flat[::3], flat[1::3], flat[2::3], strict=True)
+        return epoch.decode(errors="replace"), [
+            (address.decode(errors="replace"), value.partition(b" ")[2], int(left_ms) / 1000)
+            for address, value, left_ms in rows
+        ]
+
+    async def services(self) -> frozenset[str]:
+        """The services that have registrations. Raises `StoreUnavailable`."""
+        names = await self.run(SERVICES, (services_of(self._prefix),), str(MAX_SERVICES))
+        return frozenset(name.decode(errors="replace") for name in names)
+
+    @contextlib.asynccontextmanager
+    async def changes(self) -> AsyncIterator[Changes]:
+        """The changes that servers publish from now on. Raises `StoreUnavailable`, also inside the block."""
+        pubsub = self._clients.redis.pubsub()
+        try:
+            with self._translated():
+                async with asyncio.timeout(self._timeout_s):
+                    await pubsub.subscribe(channel_of(self._prefix))
+                yield Changes(pubsub, self._clients.name)
+        finally:
+            with contextlib.suppress(RedisError, OSError):
+                await cast(Any, pubsub).aclose()
+
+    async def close(self) -> None:
+        """Close all connections. May be called again."""
+        await self._clients.close()
+
+    @contextlib.contextmanager
+    def _translated(self) -> Any:
+        try:
+            yield
+        except TimeoutError:
+            raise StoreUnavailable(f"redis at {self._clients.name} does not answer in time") from None
+        except (RedisError, OSError) as error:
+            raise unavailable(self._clients.name, self._prefix, error) from error
+
+
+class Changes:
+    """The messages on the channel of changes."""
+
+    def __init__(self, pubsub: Any, name: str) -> None:
+        self._pubsub = pubsub
+        self._name = name
+
+    async def next(self) -> str:
+        """The next service that has changed; empty when the subscription begins. Raises `StoreUnavailable`."""
+        asked = False
+        while True:
+            message = await self._pubsub.get_message(timeout=SILENCE_S)
+            if message is None:
+                if asked:
+                    raise StoreUnavailable(f"redis at {self._name} does not answer in time")
+                await self._pubsub.ping()
+                asked = True
+                continue
+            asked = False
+            if message["type"] == "subscribe":
+                return ""
+            if message["type"] == "message":
+                service: str = message["data"].decode(errors="replace")
+                return service
+
+
+class RedisLeaseStore:
+    """The `LeaseStore` for Redis. Each registration has a lease of its own.
+
+    `report` is called with the reason why changes cannot be published, and with an empty text when they can.
+    """
+
+    def __init__(
+        self,
+        server: RedisServer,
+        prefix: str,
+        lease_s: float,
+        rng: random.Random,
+        *,
+        report: Callable[[str], None],
+    ) -> None:
+        self._server = server
+        self._report = report
+        self._prefix = prefix
+        self._lease_ms = str(max(1, round(lease_s * 1000)))
+        self._owner = f"{rng.getrandbits(_OWNER_BITS):016x}"
+
+    async def put(self, registration: Registration) -> None:
+        """See `LeaseStore.put`."""
+        await self._put(registration, "put")
+
+    async def renew(self, registrations: Collection[Registration]) -> tuple[str, ...]:
+        """See `LeaseStore.renew`. The script restores lost registrations itself, so none is ever reported."""
+        for registration in registrations:
+            await self._put(registration, "renew")
+        return ()
+
+    async def remove(self, registration: Registration) -> None:
+        """See `LeaseStore.remove`."""
+        keys = keys_of(self._prefix, registration.service)
+        self._report_publishing(await self._server.run(REMOVE, keys, *self._named(registration)))
+
+    async def end(self) -> None:
+        """See `LeaseStore.end`."""
+
+    async def _put(self, registration: Registration, how: str) -> None:
+        json = bytes_of(registration)
+        keys = keys_of(self._prefix, registration.service)
+        arguments = (*self._named(registration), json, self._lease_ms, how)
+        self._report_publishing(await self._server.run(PUT, keys, *arguments))
+
+    def _report_publishing(self, told: bytes | None) -> None:
+        """Report whether a script could publish a change; None when there was no change."""
+        if told is not None:
+            self._report("" if told == _PUBLISHED else self._server.refusal(told))
+
+    def _named(self, registration: Registration) -> tuple[str, str, str, str]:
+        channel = channel_of(self._prefix)
+        return registration.endpoint.address, self._owner, registration.service, channel

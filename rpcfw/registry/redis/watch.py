@@ -1,0 +1,118 @@
+"""Follows the registrations of one service in Redis. It reads them after each published change and each expired lease.
+
+Published changes only make it read sooner: nothing is lost with a message. If Redis has lost its data, by a restart or
+a flush, known registrations are kept for the length of a lease, so that servers can register again. The same holds for
+leases that expired during an outage or a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+from collections.abc import Callable
+
+from rpcfw.registry.redis.store import RedisServer
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import Backoff, EntryReader, StoreUnavailable
+
+log = logging.getLogger("rpcfw.registry")
+
+READ_S = 10.0
+"""The longest time between two reads."""
+_GAP_S = 0.05
+"""The shortest time between two reads: when a hundred servers start at once, a few reads are enough."""
+_AFTER_EXPIRY_S = 0.02
+
+
+class RedisFollower:
+    """Follows one service and publishes each change.
+
+    Args:
+        server: the connection to Redis.
+        service: its name.
+        grace_s: how long registrations are kept after Redis has lost its data.
+        publish: called with all registrations after each read.
+    """
+
+    def __init__(
+        self,
+        server: RedisServer,
+        service: str,
+        *,
+        grace_s: float,
+        publish: Callable[[frozenset[Registration]], None],
+    ) -> None:
+        self._server = server
+        self._service = service
+        self._grace_s = grace_s
+        self._publish = publish
+        self._entries = EntryReader("redis")
+        self._epoch = ""
+        self._known: dict[str, tuple[Registration, float]] = {}
+        """By address: the registration, and when its lease ends according to the last read."""
+        self._lost: dict[str, tuple[Registration, float]] = {}
+        """Registrations from before a loss of data or a long outage, and until when they are kept."""
+        self._back_at: float | None = -math.inf
+        """When Redis answered again after the last outage; None during an outage."""
+        self._woken = asyncio.Event()
+        self._fault = ""
+
+    def wake(self) -> None:
+        """Read now: something has changed, or may have."""
+        self._woken.set()
+
+    async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
+        """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
+        loop = asyncio.get_running_loop()
+        backoff = Backoff(rng)
+        while True:
+            self._woken.clear()
+            try:
+                epoch, rows = await self._server.read(self._service)
+            except StoreUnavailable as error:
+                self._back_at = None
+                report(str(error))
+                await asyncio.sleep(backoff.next_s())
+                continue
+            except Exception as error:  # a bug here must not end the watch
+                problem = f"watching {self._service} in redis failed with {error!r}: please report this"
+                if problem != self._fault:
+                    self._fault = problem
+                    log.exception("watching %s in redis failed", self._service)
+                report(problem)
+                await asyncio.sleep(backoff.next_s())
+                continue
+            report("")
+            backoff.reset()
+            self._publish_read(epoch, rows, loop.time())
+            await asyncio.sleep(_GAP_S)
+            ends = (end + _AFTER_EXPIRY_S for _, end in (*self._known.values(), *self._lost.values()))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(min([loop.time() + READ_S, *ends])):
+                    await self._woken.wait()
+
+    def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
+        """Publish what was read, together with recently lost registrations."""
+        if self._back_at is None:
+            self._back_at = now
+        if self._epoch and epoch != self._epoch:
+            self._lost |= {key: (entry, now + self._grace_s) for key, (entry, _) in self._known.items()}
+        elif now < (until := self._back_at + self._grace_s):
+            ran_out = now + _AFTER_EXPIRY_S
+            self._lost |= {key: (entry, until) for key, (entry, end) in self._known.items() if end <= ran_out}
+        self._epoch = epoch or self._epoch
+        self._known = {}
+        for address, value, left_s in rows:
+            registration = self._entries.read(self._service, f"{self._service}/{address}", value)
+            if registration is not None:
+                self._known[address] = (registration, now + left_s)
+        self._lost = {
+            key: (entry, end)
+            for key, (entry, end) in self._lost.items()
+            if end > now and key not in self._known
+        }
+        shown = {**self._lost, **self._known}
+        self._publish(frozenset(registration for registration, _ in shown.values()))

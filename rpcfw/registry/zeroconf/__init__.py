@@ -1,0 +1,303 @@
+"""`ZeroconfRegistry`: servers and clients find each other by multicast DNS, without a registry server.
+
+It joins an announcer, a cache of what others announce, and a hub for the watchers. By default it uses the loopback
+interface alone; a network has to be named. Anybody on that network can announce anything, so use TLS to know who a
+server is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import AbstractAsyncContextManager
+
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.errors import Code, RpcError
+from rpcfw.registry.lease_keeper import LeaseKeeper
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import (
+    TIMEOUT_S,
+    Backoff,
+    Problems,
+    StoreUnavailable,
+    end_all,
+    seconds,
+    split_options,
+)
+from rpcfw.registry.snapshots import SnapshotHub
+from rpcfw.registry.zeroconf.announcer import ECHO_S, Announcer
+from rpcfw.registry.zeroconf.cache import LONGEST_TTL_S, RegistrationCache
+from rpcfw.registry.zeroconf.network import MulticastNetwork, checked, credible
+from rpcfw.registry.zeroconf.records import Announcement, txt_of
+
+log = logging.getLogger("rpcfw.registry")
+
+TTL_S = 15.0
+SETTLING_S = 1.0
+"""How long after the first query a service without answers is known to have no servers."""
+_ROUND_S = 0.08
+_ROUNDS = 3
+"""Answers come at once. So when a round brings no new server, after this number of rounds, all have answered."""
+_SECOND_QUERY_S = 2.0
+_QUERY_INTERVAL_S = 30.0
+"""Servers announce themselves periodically; a query in this interval shows whether multicast works."""
+_GAP_S = 0.05
+"""The shortest time between two snapshots, so that many changes make few snapshots."""
+_SHORTEST_WAIT_S = 0.02
+_OPTIONS = frozenset({"ttl_s", "timeout_s", "group"})
+
+
+class ZeroconfRegistry:
+    """Registers and finds servers on this host, or on a network.
+
+    Attributes:
+        problem: why multicast does not work, as a sentence with the fix; empty while it works.
+
+    Args:
+        interface: an address of this host on the network to use, or ``all``.
+        group: servers and clients only see others of the same group.
+        ttl_s: whole seconds after which a dead server is removed, 1 to 120. A server announces itself three times in
+            that time. Heartbeats notice its death sooner.
+        timeout_s: how long `register` and `services` wait, in seconds.
+
+    Raises:
+        ValueError: an interface or time cannot be used.
+    """
+
+    def __init__(
+        self,
+        interface: str = "127.0.0.1",
+        *,
+        group: str = "",
+        ttl_s: float = TTL_S,
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
+        interface = checked(interface)
+        if not 1 <= ttl_s <= LONGEST_TTL_S:
+            raise ValueError(f"ttl_s={ttl_s:g} must be from 1 to {LONGEST_TTL_S:g} seconds")
+        if len(group.encode()) > 63:
+            raise ValueError(f"the group {group!r} is longer than 63 bytes")
+        self.problem = ""
+        self._group = group
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._cache = RegistrationCache(group, credible(interface))
+        self._network = MulticastNetwork(interface, self._received, self._overrun)
+        self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        self._problems = Problems(self._set_problem)
+        self._querying: asyncio.Task[None] | None = None
+        self._settled = asyncio.Event()
+        self._updated = asyncio.Event()
+        self._changed: set[str] = set()
+        self._publishing: asyncio.TimerHandle | None = None
+        self._published_at = 0.0
+        self._overrun_at = -LONGEST_TTL_S
+        self._announcer: Announcer | None = None
+        self._lease_keeper: LeaseKeeper | None = None
+        self._closed = False
+
+    @classmethod
+    def from_url(cls, url: str) -> ZeroconfRegistry:
+        """Read ``zeroconf://`` for loopback, ``zeroconf://all``, or ``zeroconf://10.0.0.5?group=test&ttl_s=15``.
+
+        Raises ValueError that names what is wrong.
+        """
+        parts, options = split_options(url, "zeroconf", _OPTIONS)
+        if parts.path.strip("/") or parts.port is not None or "@" in parts.netloc:
+            raise ValueError(f"{url!r} may only have an interface: write zeroconf://, or zeroconf://10.0.0.5")
+        return cls(
+            parts.hostname or "127.0.0.1",
+            group=options.get("group", ""),
+            ttl_s=seconds(url, "ttl_s", options.get("ttl_s", str(TTL_S))),
+            timeout_s=seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S))),
+        )
+
+    def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
+        """See `Registry.register`. Returns once this process has received its own announcement.
+
+        A host name is resolved here and announced as addresses. Raises RpcError INVALID_ARGUMENT for a registration
+        that is too long for DNS.
+        """
+        if self._lease_keeper is None:
+            rng = new_rng()
+            owner = f"{rng.getrandbits(64):016x}"
+            self._announcer = Announcer(
+                self._network,
+                group=self._group,
+                owner=owner,
+                ttl_s=self._ttl_s,
+                last_announcement=self._cache.last_announcement,
+            )
+            self._lease_keeper = LeaseKeeper(
+                self._announcer,
+                lease_s=self._ttl_s,
+                timeout_s=self._timeout_s,
+                report=lambda problem: self._problems.report("registrations", problem),
+                rng=rng,
+                check=lambda checked: txt_of(checked, self._group),
+            )
+        return self._lease_keeper.register(registration)
+
+    def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
+        """See `Registry.watch`. The first snapshot is complete: it comes when all servers have had time to answer.
+
+        That is a quarter of a second after the first query, or `SETTLING_S` when nobody offers the service.
+        """
+        return self._hub.watch(service)
+
+    async def services(self) -> frozenset[str]:
+        """See `Registry.services`. The first call waits for answers. Raises RpcError UNAVAILABLE."""
+        self._cache.expire(asyncio.get_running_loop().time())
+        self._start_queries()
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await self._settled.wait()
+        except TimeoutError:
+            raise RpcError(Code.UNAVAILABLE, self.problem or "multicast DNS does not answer") from None
+        if self.problem:
+            raise RpcError(Code.UNAVAILABLE, self.problem)
+        return self._cache.services()
+
+    async def close(self) -> None:
+        """See `Registry.close`. Announces the end of all registrations."""
+        self._closed = True
+        if self._lease_keeper is not None:
+            await self._lease_keeper.close()
+        self._hub.close()
+        if self._publishing is not None:
+            self._publishing.cancel()
+            self._publishing = None
+        querying, self._querying = self._querying, None
+        if querying is not None:
+            await end_all([querying])
+        await self._network.close()
+
+    # ------------------------------------------------------------------------------------ receiving
+
+    def _received(self, announcements: Mapping[str, Announcement]) -> None:
+        self._publish(self._cache.update(announcements, asyncio.get_running_loop().time()))
+        self._updated.set()
+        if self._announcer is not None:
+            self._announcer.listen()
+
+    def _overrun(self) -> None:
+        """Packets were dropped because there were too many. Healthy servers may have sent some of them."""
+        now = asyncio.get_running_loop().time()
+        if now - self._overrun_at >= LONGEST_TTL_S:
+            log.warning("multicast DNS on %s: too many packets, some are dropped", self._network.interface)
+        self._overrun_at = now
+        self._cache.freeze(now + self._ttl_s)
+        if self._announcer is not None:
+            self._announcer.overrun = True
+
+    def _publish(self, services: set[str]) -> None:
+        """Publish changed services: at once, but at most every `_GAP_S`."""
+        self._changed |= services.intersection(self._hub.watched())
+        if self._changed and self._publishing is None:
+            self._publishing = asyncio.get_running_loop().call_at(self._published_at + _GAP_S, self._flush)
+
+    def _flush(self) -> None:
+        self._publishing = None
+        self._published_at = asyncio.get_running_loop().time()
+        changed, self._changed = self._changed, set()
+        for service in changed:
+            found = self._cache.of(service)
+            if self._settled.is_set() or (found and self.problem):
+                self._hub.publish(service, found)
+
+    # ------------------------------------------------------------------------------------ querying and expiring
+
+    def _start_queries(self) -> None:
+        if self._querying is None and not self._closed:
+            self._querying = asyncio.create_task(
+                self._query_and_expire(new_rng()), name="rpcfw multicast DNS"
+            )
+
+    async def _query_and_expire(self, rng: random.Random) -> None:
+        backoff = Backoff(rng)
+        waits_s = iter((_SECOND_QUERY_S,))
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                await self._query()
+            except StoreUnavailable as error:
+                self._problems.report("finding servers", str(error))
+                self._publish(set(self._hub.watched()))
+                self._cache.freeze(loop.time() + self._ttl_s)
+                await asyncio.sleep(backoff.next_s())
+                continue
+            backoff.reset()
+            self._problems.report("finding servers", "")
+            if not self._settled.is_set():
+                await self._settle()
+            await self._expire_until(loop.time() + next(waits_s, _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)))
+
+    async def _settle(self) -> None:
+        """Wait until all servers have answered. Query again at growing intervals, as packets get lost."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + SETTLING_S
+        waited = 0
+        while loop.time() < until:
+            known = len(self._cache)
+            await self._expire_until(min(loop.time() + _ROUND_S, until))
+            waited += 1
+            found = len(self._cache) and all(map(self._cache.of, self._hub.watched()))
+            if waited >= _ROUNDS and found and len(self._cache) == known:
+                break
+            if not waited & (waited - 1):
+                self._query_directly()
+        self._settled.set()
+        self._publish(set(self._hub.watched()))
+
+    async def _query(self) -> None:
+        """Query for servers. Raises `StoreUnavailable` if not even this process receives the query."""
+        await self._network.open()
+        loop = asyncio.get_running_loop()
+        for _ in range(3):
+            queried_at = loop.time()
+            self._network.query_received.clear()
+            if self._settled.is_set():
+                self._network.query()
+            else:
+                self._query_directly()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ECHO_S):
+                    await self._network.query_received.wait()
+                    return
+            if self._overrun_at >= queried_at:
+                return
+        await self._network.close()
+        raise StoreUnavailable(self._network.no_echo)
+
+    def _query_directly(self) -> None:
+        self._network.query_directly(self._cache.left_s(asyncio.get_running_loop().time()))
+
+    async def _expire_until(self, until: float) -> None:
+        """Remove expired registrations until it is time to query again."""
+        loop = asyncio.get_running_loop()
+        while (now := loop.time()) < until:
+            expiry = self._cache.next_expiry()
+            if expiry is None or expiry > until:
+                self._updated.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        await self._updated.wait()  # a new registration may expire earlier
+                continue
+            await asyncio.sleep(max(expiry - now, _SHORTEST_WAIT_S))
+            self._publish(self._cache.expire(loop.time()))
+
+    # ------------------------------------------------------------------------------------ watched services
+
+    def _first_watcher(self, service: str) -> None:
+        self._cache.expire(asyncio.get_running_loop().time())  # nothing expires while nothing is watched
+        self._start_queries()
+        self._publish({service})
+
+    def _last_watcher(self, service: str) -> None:
+        self._hub.forget(service)
+
+    def _set_problem(self, problem: str) -> None:
+        self.problem = problem

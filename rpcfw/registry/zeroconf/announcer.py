@@ -1,0 +1,145 @@
+"""The `LeaseStore` of one process on the network: announces its registrations periodically, and says when they end.
+
+To find out whether multicast works, it checks that this process receives its own announcements.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+from collections.abc import Callable, Collection
+
+from zeroconf import ServiceInfo
+
+from rpcfw.registry.registration import Registration
+from rpcfw.registry.remote import StoreUnavailable
+from rpcfw.registry.zeroconf.network import MulticastNetwork
+from rpcfw.registry.zeroconf.records import TYPE, label_of, txt_of
+
+ECHO_S = 0.25
+"""Our own announcements arrive within this time, or not at all."""
+_ATTEMPTS = 4
+_AT_ONCE = 50
+"""Announcements sent before a pause."""
+_PAUSE_S = 0.01
+
+
+LastAnnouncement = tuple[bytes, float] | None
+
+
+class Announcer:
+    """Announces registrations.
+
+    Args:
+        network: sends and receives.
+        group: the group to announce in.
+        owner: identifies this process.
+        ttl_s: others remove a registration this long after its last announcement.
+        last_announcement: gives the TXT last received under a label, and when it expires.
+    """
+
+    def __init__(
+        self,
+        network: MulticastNetwork,
+        *,
+        group: str,
+        owner: str,
+        ttl_s: float,
+        last_announcement: Callable[[str], LastAnnouncement],
+    ) -> None:
+        self._network = network
+        self._group = group
+        self._owner = owner
+        self._ttl_s = max(1, round(ttl_s))
+        self._last_announcement = last_announcement
+        self._infos: dict[str, ServiceInfo] = {}
+        self._updated = asyncio.Event()
+        self.overrun = False
+        """Packets were dropped since the last renewal, so a missing announcement proves nothing."""
+
+    def listen(self) -> None:
+        """An announcement was received."""
+        self._updated.set()
+
+    async def put(self, registration: Registration) -> None:
+        """See `LeaseStore.put`."""
+        info = await self._info(registration)
+        await self._network.open()
+        self._infos[registration.key] = info
+        await self._announce(info)
+
+    async def remove(self, registration: Registration) -> None:
+        """See `LeaseStore.remove`. Sent twice, since nobody acknowledges it."""
+        info = self._infos.pop(registration.key, None)
+        if info is not None:
+            self._network.retract(info)
+            self._network.retract(info)
+
+    async def renew(self, registrations: Collection[Registration]) -> list[str]:
+        """See `LeaseStore.renew`. Receiving the last announcement shows that multicast works."""
+        self.overrun = False
+        await self._network.open()
+        infos = [
+            self._infos[registration.key] for registration in registrations if registration.key in self._infos
+        ]
+        for number, info in enumerate(infos[:-1]):
+            self._network.announce(info)
+            if number % _AT_ONCE == _AT_ONCE - 1:
+                await asyncio.sleep(_PAUSE_S)
+        if infos:
+            await self._announce(infos[-1])
+        return [registration.key for registration in registrations if registration.key not in self._infos]
+
+    async def end(self) -> None:
+        """See `LeaseStore.end`."""
+
+    async def _info(self, registration: Registration) -> ServiceInfo:
+        label = label_of(self._owner, registration.key)
+        return ServiceInfo(
+            TYPE,
+            f"{label}.{TYPE}",
+            registration.endpoint.port,
+            properties=txt_of(registration, self._group),
+            server=f"{label}.local.",
+            host_ttl=self._ttl_s,
+            other_ttl=self._ttl_s,
+            parsed_addresses=await addresses_of(registration.endpoint.host),
+        )
+
+    async def _announce(self, info: ServiceInfo) -> None:
+        """Announce until we receive it. Raises `StoreUnavailable` and closes the sockets, which may be stale."""
+        label = info.name.removesuffix(f".{TYPE}")
+        before = self._last_announcement(label)
+        for _ in range(_ATTEMPTS):
+            self._network.announce(info)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ECHO_S):
+                    while (
+                        (latest := self._last_announcement(label)) == before
+                        or latest is None
+                        or latest[0] != info.text
+                    ):
+                        self._updated.clear()
+                        await self._updated.wait()
+                    return
+            if self.overrun:
+                return
+        await self._network.close()
+        raise StoreUnavailable(self._network.no_echo)
+
+
+async def addresses_of(host: str) -> list[str]:
+    """Resolve a server's host. Raises `StoreUnavailable` when that fails."""
+    try:
+        return [str(ipaddress.ip_address(host))]
+    except ValueError:
+        pass
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except OSError as error:
+        raise StoreUnavailable(
+            f"{host!r} cannot be resolved: {error}; register an address instead of the name"
+        ) from error
+    return sorted({str(entry[4][0]) for entry in found})

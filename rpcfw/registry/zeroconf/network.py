@@ -1,0 +1,279 @@
+"""Multicast DNS on the running loop, by python-zeroconf's sockets, codec and responder, behind a packet filter.
+
+The filter accepts packets from the chosen networks that concern our service type, up to a size and a rate. Queries go
+to the library, which answers them. Responses are decoded here and handed to a `RegistrationCache`; they never enter the
+library's own cache, which has no bounds. No thread is started.
+"""
+
+# zeroconf has its DNS classes at the top, but not in its __all__, which type checkers go by.
+# pyright: reportPrivateImportUsage=false
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from zeroconf import (  # type: ignore[attr-defined]  # as above
+    DNSAddress,
+    DNSIncoming,
+    DNSOutgoing,
+    DNSPointer,
+    DNSQuestion,
+    DNSService,
+    DNSText,
+    InterfaceChoice,
+    ServiceInfo,
+)
+from zeroconf.asyncio import AsyncZeroconf
+
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw.registry.remote import StoreUnavailable
+from rpcfw.registry.zeroconf.query import OneShotQuerier
+from rpcfw.registry.zeroconf.records import MARK, TYPE, Address, Announcement, label_in
+
+ALL = "all"
+MAX_PACKET_BYTES = 2048
+"""A registration takes up to about 1,450 bytes; several share a packet of at most 1,460."""
+PACKETS_PER_S = 1000
+BURST = 2000
+_TYPE_PTR, _CLASS_IN = 12, 1
+_HOST_SUFFIX = ".local."
+_FIX = "register at zeroconf://127.0.0.1 for this host alone, or use another registry, such as etcd:// or file://"
+
+Received = Callable[[Mapping[str, Announcement]], None]
+IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class MulticastNetwork:
+    """Sends and receives on one interface, or on all.
+
+    Args:
+        interface: an address of this host, or ``all``.
+        received: called with the content of each response.
+        overrun: called when packets were dropped because there were too many.
+    """
+
+    def __init__(self, interface: str, received: Received, overrun: Callable[[], None]) -> None:
+        self.interface = interface
+        self._received = received
+        self._overrun = overrun
+        self._zeroconf: AsyncZeroconf | None = None
+        self._querier = OneShotQuerier(lambda data, source: self.receive(data, source, _nothing), new_rng())
+        self._opening = asyncio.Lock()
+        self._networks: tuple[IpNetwork, ...] = ()
+        self._budget = float(BURST)
+        self._counted_at = 0.0
+        self.query_received = asyncio.Event()
+        """Set by each query for our service type that is received, including our own."""
+
+    @property
+    def no_echo(self) -> str:
+        """The message for when this process does not receive its own packets."""
+        return f"multicast DNS on {self.interface} does not work: packets that are sent there do not arrive; {_FIX}"
+
+    async def open(self) -> None:
+        """Open the sockets if they are closed. Raises `StoreUnavailable` with the reason and the fix."""
+        async with self._opening:
+            if self._zeroconf is not None:
+                return
+            interfaces: Any = InterfaceChoice.All if self.interface == ALL else [self.interface]
+            self._networks = networks_of(self.interface)
+            if not self._networks:
+                raise StoreUnavailable(f"{self.interface} is not an address of this host: {_FIX}")
+            try:
+                opened = AsyncZeroconf(interfaces=interfaces)
+            except (OSError, RuntimeError) as error:
+                raise StoreUnavailable(
+                    f"multicast DNS on {self.interface} does not work: {error}; {_FIX}"
+                ) from error
+            try:
+                await opened.zeroconf.async_wait_for_start()
+                if not opened.zeroconf.engine.senders:
+                    raise StoreUnavailable(f"{self.interface} cannot do multicast: {_FIX}")
+                for reader in opened.zeroconf.engine.readers:
+                    inner = reader.transport.get_protocol()
+                    reader.transport.set_protocol(_PacketFilter(self, inner))
+                await self._open_querier(opened)
+            except BaseException:
+                await opened.async_close()
+                raise
+            self._zeroconf = opened
+
+    async def _open_querier(self, opened: AsyncZeroconf) -> None:
+        senders = [sender.transport.get_extra_info("socket") for sender in opened.zeroconf.engine.senders]
+        try:
+            await self._querier.open(senders)
+        except OSError as error:
+            raise StoreUnavailable(
+                f"multicast DNS on {self.interface} does not work: {error}; {_FIX}"
+            ) from error
+
+    async def close(self) -> None:
+        """Close the sockets. May be called again, and followed by `open`."""
+        async with self._opening:
+            self._querier.close()
+            opened, self._zeroconf = self._zeroconf, None
+            if opened is not None:
+                opened.zeroconf.registry.async_remove(opened.zeroconf.registry.async_get_service_infos())
+                await opened.async_close()
+
+    # ------------------------------------------------------------------------------------ sending
+
+    def announce(self, info: ServiceInfo) -> None:
+        """Announce a registration and answer queries for it from now on, in place of any other with its name."""
+        if self._zeroconf is not None:
+            self._zeroconf.zeroconf.registry.async_update(info)
+            self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
+
+    def retract(self, info: ServiceInfo) -> None:
+        """Announce the end of a registration."""
+        if self._zeroconf is not None:
+            self._zeroconf.zeroconf.registry.async_remove(info)
+            self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
+
+    def query_directly(self, known: Mapping[str, float]) -> None:
+        """Send a one-shot query, which servers answer directly and at once; see `OneShotQuerier.query`."""
+        if self._zeroconf is not None:
+            self._querier.query(known)
+
+    def query(self) -> None:
+        """Send an ordinary query. Servers answer it by multicast, at most once a second."""
+        out = DNSOutgoing(0)
+        out.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
+        self.send(out)
+
+    def send(self, out: DNSOutgoing) -> None:
+        """Send a message."""
+        if self._zeroconf is not None:
+            with contextlib.suppress(OSError):  # a lost packet is noticed by its missing answer
+                self._zeroconf.zeroconf.async_send(out)
+
+    # ------------------------------------------------------------------------------------ receiving
+
+    def receive(self, data: bytes, source: str, answer: Callable[[], None]) -> None:
+        """Handle a packet: drop it, answer a query, or report the content of a response."""
+        if len(data) > MAX_PACKET_BYTES or len(data) < 12 or not self._is_near(source):
+            return
+        is_response = bool(data[2] & 0x80)
+        if is_response and MARK not in data:
+            return
+        if not self._is_affordable():
+            self._overrun()
+            return
+        if not is_response:
+            if MARK in data:
+                self.query_received.set()
+            answer()
+            return
+        message = DNSIncoming(data)
+        if message.valid and (announcements := announcements_in(message)):
+            self._received(announcements)
+
+    def _is_near(self, source: str) -> bool:
+        try:
+            address = ipaddress.ip_address(source.partition("%")[0])
+        except ValueError:
+            return False
+        return any(address in network for network in self._networks)
+
+    def _is_affordable(self) -> bool:
+        now = asyncio.get_running_loop().time()
+        self._budget = min(float(BURST), self._budget + (now - self._counted_at) * PACKETS_PER_S)
+        self._counted_at = now
+        if self._budget < 1:
+            return False
+        self._budget -= 1
+        return True
+
+
+def _nothing() -> None:
+    """Stands for an answer where no queries are expected."""
+
+
+class _PacketFilter(asyncio.DatagramProtocol):
+    """Filters the packets for the library's own protocol."""
+
+    def __init__(self, network: MulticastNetwork, inner: Any) -> None:
+        self._network = network
+        self._inner = inner
+
+    def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
+        """One packet."""
+        self._network.receive(data, str(addr[0]), lambda: self._inner.datagram_received(data, addr))
+
+    def error_received(self, exc: Exception) -> None:
+        """Ignore it: a lost packet is noticed by its missing answer."""
+
+
+def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
+    """The content of a response about registrations, by label."""
+    announcements: dict[str, Announcement] = {}
+    for record in message.answers():
+        if isinstance(record, DNSPointer):
+            label = label_in(record.alias, f".{TYPE}") if record.name == TYPE else ""
+            if label and not record.ttl:
+                announcements.setdefault(label, Announcement()).goodbye = True
+            continue
+        if isinstance(record, DNSAddress):
+            label = label_in(record.name, _HOST_SUFFIX)
+        else:
+            label = label_in(record.name, f".{TYPE}")
+        if not label or not record.ttl:
+            continue
+        announcement = announcements.setdefault(label, Announcement())
+        if isinstance(record, DNSText):
+            announcement.parts.txt = record.text
+        elif isinstance(record, DNSService) and record.server == label + _HOST_SUFFIX:
+            announcement.parts.port = record.port
+            announcement.ttl_s = float(record.ttl)
+        elif isinstance(record, DNSAddress) and len(record.address) in (4, 16):
+            announcement.parts.addresses += (ipaddress.ip_address(record.address),)
+    return {
+        label: announcement for label, announcement in announcements.items() if announcement != Announcement()
+    }
+
+
+def networks_of(interface: str) -> tuple[IpNetwork, ...]:
+    """The networks to accept packets from: that of an address of this host, or all networks of this host."""
+    import ifaddr
+
+    networks: list[IpNetwork] = []
+    for adapter in ifaddr.get_adapters():
+        for found in adapter.ips:
+            text = found.ip if isinstance(found.ip, str) else found.ip[0]
+            if interface in (ALL, text):
+                networks.append(ipaddress.ip_network(f"{text}/{found.network_prefix}", strict=False))
+    return tuple(networks)
+
+
+def checked(interface: str) -> str:
+    """Check an interface: ``all`` or an IP address. Raises ValueError."""
+    if interface == ALL:
+        return interface
+    try:
+        address = ipaddress.ip_address(interface)
+    except ValueError:
+        raise ValueError(
+            f"{interface!r} is neither {ALL!r} nor an address of this host: write zeroconf:// for loopback, "
+            "zeroconf://all, or zeroconf://10.0.0.5"
+        ) from None
+    if address.is_unspecified:
+        raise ValueError(f"{interface} is no interface: write zeroconf://all to mean every one")
+    return str(address)
+
+
+def credible(interface: str) -> Callable[[Address], bool]:
+    """A check whether an address can belong to a server. Loopback addresses are only accepted on loopback."""
+    on_loopback = interface != ALL and ipaddress.ip_address(interface).is_loopback
+
+    def is_credible(address: Address) -> bool:
+        if address.is_unspecified or address.is_multicast or address.is_reserved:
+            return False
+        if address.version == 6 and address.is_link_local:
+            return False  # it is useless without its interface
+        return on_loopback or not address.is_loopback
+
+    return is_credible

@@ -1,0 +1,1 @@
+"""Histories of operations, and consistency checkers for them."""

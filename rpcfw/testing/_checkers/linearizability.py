@@ -1,0 +1,191 @@
+"""Linearizability: could the operations of a history each have happened at one moment between call and return?
+
+Each key is checked by itself, since linearizability is local (Herlihy and Wing, 1990), and counterexamples are reduced
+to a few operations. The search is in `ordering`, the model of a key-value store in `register`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, replace
+
+from rpcfw.testing._checkers.history import Operation, freeze, shorten
+from rpcfw.testing._checkers.ordering import MAX_CONFIGURATIONS, Model, Search, return_time
+from rpcfw.testing._checkers.register import Register
+
+__all__ = [
+    "MAX_CONFIGURATIONS",
+    "Counterexample",
+    "LinearizabilityResult",
+    "Model",
+    "Verdict",
+    "check_kv",
+    "check_linearizable",
+]
+
+
+@dataclass(frozen=True)
+class Counterexample:
+    """Operations on one key that are not consistent with any order, whatever the other operations did.
+
+    Attributes:
+        operations: in the order of their calls. All of them are needed for the contradiction, unless `minimal` is
+            False: then the search took too long.
+        others: number of further operations on the key, which do not matter.
+        text: a description: the operations, and how far they can be ordered.
+    """
+
+    key: Hashable
+    operations: tuple[Operation, ...]
+    others: int
+    minimal: bool
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
+@dataclass(frozen=True)
+class LinearizabilityResult:
+    """The result for a history; true if every key is linearizable.
+
+    Attributes:
+        checked: number of operations.
+        counterexamples: one for each key that is not linearizable.
+        undecided: keys for which the search was given up; see `MAX_CONFIGURATIONS`.
+    """
+
+    checked: int
+    counterexamples: tuple[Counterexample, ...]
+    undecided: tuple[Hashable, ...]
+
+    def __bool__(self) -> bool:
+        return not self.counterexamples and not self.undecided
+
+    def __str__(self) -> str:
+        if self:
+            return f"linearizable: {self.checked} operations"
+        parts = [str(counterexample) for counterexample in self.counterexamples]
+        parts += [f"key {shorten(key)}: undecided, too many orders to try" for key in self.undecided]
+        return "\n".join(parts)
+
+
+Verdict = LinearizabilityResult
+
+
+def check_kv(
+    history: Iterable[Operation], max_configurations: int = MAX_CONFIGURATIONS
+) -> LinearizabilityResult:
+    """Check a key-value history: the operations of a `Register` (read, write, cas, delete) on independent keys."""
+    return check_linearizable(history, Register(), max_configurations)
+
+
+def check_linearizable(
+    history: Iterable[Operation], model: Model, max_configurations: int = MAX_CONFIGURATIONS
+) -> LinearizabilityResult:
+    """Check a history against a model, each key by itself.
+
+    An operation that ended at the same time as another was called counts as concurrent. Failed operations are ignored;
+    unknown ones may have happened at any time after their call, or never.
+
+    Args:
+        max_configurations: limits the memory; a key that needs more is reported as undecided.
+
+    Raises:
+        ValueError: the model does not have an operation.
+    """
+    parts: dict[Hashable, list[Operation]] = {}
+    checked = 0
+    for operation in history:
+        checked += 1
+        if operation.status != "fail":
+            parts.setdefault(freeze(operation.key), []).append(operation)
+    counterexamples: list[Counterexample] = []
+    undecided: list[Hashable] = []
+    for key, part in parts.items():
+        linearizable = Search(part, model, max_configurations).run()
+        if linearizable is None:
+            undecided.append(key)
+        elif not linearizable:
+            minimise = len(counterexamples) < _MAX_MINIMISED
+            counterexamples.append(_explain(key, part, model, _EXPLAIN_STEPS if minimise else 0))
+    return LinearizabilityResult(checked, tuple(counterexamples), tuple(undecided))
+
+
+_MAX_MINIMISED = 5
+_EXPLAIN_STEPS = 1_000_000
+_MAX_SHOWN = 30
+
+
+def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int) -> Counterexample:
+    """Cut the history after the first return that has no order, then free each operation that is not needed."""
+    budget = [max_steps]
+
+    def wrong(known: list[Operation], free: list[Operation]) -> bool:
+        weak = [replace(operation, status="unknown", result=None) for operation in free]
+        search = Search([*known, *weak], model, MAX_CONFIGURATIONS, budget[0])
+        linearizable = search.run()
+        budget[0] = int(search.steps_left)
+        return linearizable is False
+
+    by_return = sorted((operation for operation in part if operation.status == "ok"), key=return_time)
+    low, high = 1, len(by_return)  # the prefix of `high` returns has no order, that of `low - 1` may have one
+    while low < high and budget[0] > 0:
+        middle = (low + high) // 2
+        if wrong(*_prefix(part, by_return, middle)):
+            high = middle
+        else:
+            low = middle + 1
+    needed, free = _prefix(part, by_return, high)
+    culprit = needed.pop()
+    needed.sort(key=model.only_reads, reverse=True)  # writes explain more than further reads
+    chunk = max(1, len(needed) // 2)
+    while needed and budget[0] > 0:
+        start = 0
+        while start < len(needed) and budget[0] > 0:
+            trial = needed[:start] + needed[start + chunk :]
+            if wrong([*trial, culprit], free + needed[start : start + chunk]):
+                needed, free = trial, free + needed[start : start + chunk]
+            else:
+                start += chunk
+        if chunk == 1:
+            break
+        chunk //= 2
+    needed = sorted([*needed, culprit], key=lambda operation: operation.called)
+    return Counterexample(key, tuple(needed), len(free), budget[0] > 0, _tell(key, needed, free, model))
+
+
+def _prefix(
+    part: list[Operation], by_return: list[Operation], count: int
+) -> tuple[list[Operation], list[Operation]]:
+    """The history at the time of the `count`-th return: the known operations in order of return, and the unknown
+    ones.
+    """
+    end = return_time(by_return[count - 1])
+    known = by_return[:count]
+    returned = set(map(id, known))
+    return known, [
+        operation for operation in part if operation.called <= end and id(operation) not in returned
+    ]
+
+
+def _tell(key: Hashable, needed: list[Operation], free: list[Operation], model: Model) -> str:
+    lines = [f"key {shorten(key)}: no order explains these {len(needed)} operations:"]
+    if free:
+        lines[0] = lines[0][:-1] + f", whenever the other {len(free)} took effect, if at all:"
+    if len(needed) > _MAX_SHOWN:
+        lines.append(f"  .. {len(needed) - _MAX_SHOWN} earlier ones")
+    lines += [f"  {operation}" for operation in needed[-_MAX_SHOWN:]]
+    weak = [replace(operation, status="unknown", result=None) for operation in free]
+    search = Search([*needed, *weak], model, MAX_CONFIGURATIONS, _EXPLAIN_STEPS)
+    search.run(keep_longest=True)
+    ordered = set(map(id, search.longest))
+    left = [operation for operation in needed if id(operation) not in ordered]
+    if search.longest:
+        lines.append("the longest order that can be:")
+        lines += [f"  {operation}" for operation in search.longest[-_MAX_SHOWN:]]
+        lines.append(f"leaves the state {search.longest_state}, in which there is no place for:")
+    else:
+        lines.append(f"in the first state, {search.longest_state}, there is no place for:")
+    lines += [f"  {operation}" for operation in left[:_MAX_SHOWN]]
+    return "\n".join(lines)

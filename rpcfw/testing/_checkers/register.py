@@ -1,0 +1,82 @@
+"""Register: the model of one key of a key-value store, with read, write, compare-and-set and delete.
+
+It describes operations that run one after another; `ordering` handles overlapping ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any, NamedTuple, cast
+
+from rpcfw.testing._checkers.history import Operation, freeze
+
+_ARGUMENTS = {"read": 0, "write": 1, "cas": 2, "delete": 0}
+
+
+class Held(NamedTuple):
+    """The value of a register; None if there is none."""
+
+    value: Hashable
+
+    def __str__(self) -> str:
+        return repr(self.value)
+
+
+class Register:
+    """The model of one key. Values are compared as Python compares them.
+
+    read []: its result is the value, or None. write [value]: its result is ignored. cas [old, new]: its result is True
+    if the value was old and is now new, or False if it was another one. delete []: a result of True or False says
+    whether there was a value; other results are ignored.
+
+    Args:
+        value: the initial value.
+    """
+
+    def __init__(self, value: Any = None) -> None:
+        self._initial = Held(freeze(value))
+
+    def initial(self) -> Hashable:
+        """The initial value."""
+        return self._initial
+
+    def step(self, state: Hashable, operation: Operation) -> Hashable | None:
+        """The value after the operation; None if the result is not possible.
+
+        Raises:
+            ValueError: the result of an ok cas is neither True nor False.
+        """
+        held = cast("Held", state)
+        op, args = operation.op, operation.args
+        known = operation.status == "ok"
+        if op == "read":
+            return held if not known or held.value == freeze(operation.result) else None
+        if op == "write":
+            return Held(freeze(args[0]))
+        if op == "cas":
+            if known and not isinstance(operation.result, bool):
+                raise ValueError(f"{operation}: an ok cas has the result true or false; record which it was")
+            matches = held.value == freeze(args[0])
+            if known and operation.result != matches:
+                return None
+            return Held(freeze(args[1])) if matches else held
+        if known and isinstance(operation.result, bool) and operation.result != (held.value is not None):
+            return None
+        return Held(None)
+
+    def only_reads(self, operation: Operation) -> bool:
+        """True for reads, and for operations whose result says that they changed nothing.
+
+        Raises:
+            ValueError: not an operation of a register, or not with these arguments.
+        """
+        if _ARGUMENTS.get(operation.op) != len(operation.args):
+            raise _unfit(operation)
+        if operation.op in ("cas", "delete"):
+            return operation.status == "ok" and operation.result is False
+        return operation.op == "read"
+
+
+def _unfit(operation: Operation) -> ValueError:
+    forms = "read [], write [value], cas [old, new], delete []"
+    return ValueError(f"{operation} is no operation of a register; those are {forms}")

@@ -1,0 +1,1 @@
+"""Simulated disks, which can lose unsynced writes in a crash."""

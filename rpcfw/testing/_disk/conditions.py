@@ -1,0 +1,79 @@
+"""The properties of a simulated disk: latencies, failures and capacity.
+
+Only values; `Disk` and `SimStorage` apply them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from collections.abc import Callable
+from typing import Literal, NamedTuple, TypeAlias
+
+from rpcfw.testing._network.conditions import Delay, Latency, check_delays, check_probabilities, draw
+
+DiskCall: TypeAlias = Literal[
+    "create", "read", "write", "truncate", "fsync", "rename", "remove", "listdir", "fsync_dir"
+]
+
+
+class DiskOperation(NamedTuple):
+    """An operation on a disk, which its hook gets just before it takes effect.
+
+    Attributes:
+        call: the kind of operation.
+        name: of the file; "" for those of the directory.
+        size: number of bytes that are written.
+    """
+
+    call: DiskCall
+    name: str
+    size: int = 0
+
+
+Hook: TypeAlias = Callable[[DiskOperation], object]
+
+
+_READ, _WRITE = Latency(0.0001), Latency(0.00002)
+_SYNC, _STALL = Latency(0.002, sigma=0.5), Latency(0.5, sigma=0.5)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DiskConditions:
+    """The properties of one disk. Times apply to `SimStorage`; the calls of `Disk` and `SimFile` take no time.
+
+    Attributes:
+        read_s: of a read: a number, or a distribution such as `Latency(0.001)`.
+        write_s: of a write into the page cache, a rename or a removal.
+        sync_s: of a sync.
+        stall: the probability that an operation takes `stall_s` longer.
+        stall_s: such a delay, as of a disk that is busy or about to fail.
+        failure: the probability that an operation fails with EIO. A failed sync loses the data.
+        capacity_bytes: of all files; a write beyond it fails with ENOSPC, after the part that fits. None for no limit.
+
+    Raises:
+        ValueError: a value is out of its range.
+    """
+
+    read_s: Delay | float = _READ
+    write_s: Delay | float = _WRITE
+    sync_s: Delay | float = _SYNC
+    stall: float = 0.0
+    stall_s: Delay | float = _STALL
+    failure: float = 0.0
+    capacity_bytes: int | None = None
+
+    def __post_init__(self) -> None:
+        check_probabilities(stall=self.stall, failure=self.failure)
+        check_delays(read_s=self.read_s, write_s=self.write_s, sync_s=self.sync_s, stall_s=self.stall_s)
+        if self.capacity_bytes is not None and self.capacity_bytes < 0:
+            raise ValueError(
+                f"capacity_bytes={self.capacity_bytes!r} must be 0 or more, or None for no limit"
+            )
+
+    def draw(self, step: Literal["read", "write", "sync"], rng: random.Random) -> float:
+        """The time that an operation takes, in seconds."""
+        taken_s = draw({"read": self.read_s, "write": self.write_s, "sync": self.sync_s}[step], rng)
+        if self.stall and rng.random() < self.stall:
+            taken_s += draw(self.stall_s, rng)
+        return taken_s

@@ -1,0 +1,261 @@
+"""DiskVFS: stores the files of SQLite on a simulated disk, where a crash may lose what was not synced.
+
+Files and directories are synced as in SQLite's own VFS for Unix (os_unix.c).
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import errno
+import itertools
+import os
+import random
+import tempfile
+import time
+import weakref
+
+try:
+    import apsw
+except ImportError:
+    raise ImportError(
+        "SQLite on a simulated disk needs the package apsw: pip install 'rpcfw[sqlite]'"
+    ) from None
+
+from rpcfw.crash_points import crash_point
+from rpcfw.testing._disk.disk import Disk
+
+__all__ = ["DiskVFS", "apsw"]
+
+_NEW_NAMES = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | apsw.SQLITE_OPEN_WAL
+"""Files for which the first sync also syncs the directory."""
+_LOCKS_OF = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
+"""The real VFS that provides locks. This one keeps the shared memory of a write-ahead log off the disk."""
+_UNIX_EPOCH_MS = 210_866_760_000_000
+"""The beginning of 1970 as a Julian day, as SQLite counts."""
+_numbers = itertools.count(1)
+_left: list[apsw.Connection] = []
+"""Connections of crashed hosts, which are closed when the next one is opened."""
+atexit.register(_left.clear)
+
+
+class DiskVFS(apsw.VFS):
+    """A VFS on a simulated disk. Make another one after each crash.
+
+    Before SQLite changes a file it passes a crash point: ``sqlite write NAME``, ``sqlite truncate NAME``,
+    ``sqlite sync NAME`` and ``sqlite delete NAME``.
+
+    Attributes:
+        name: for the constructor of `apsw.Connection`: ``apsw.Connection("orders.db", vfs=vfs.name)``. It is registered
+            as long as this object or such a connection exists.
+    """
+
+    def __init__(self, disk: Disk) -> None:
+        _left.clear()
+        self.name = f"rpcfw-{next(_numbers)}"
+        self._disk = disk
+        self._life = disk.life
+        super().__init__(self.name)
+
+    def has_power(self) -> bool:
+        """Whether there was no crash since this VFS was made."""
+        return self._life == self._disk.life and self._disk.has_power()
+
+    # ------------------------------------------------------------------------- what SQLite asks for, by its names
+
+    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> _File:  # type: ignore[override]
+        """Open a file; without a name a temporary one."""
+        flags[1] = flags[0]
+        if name is None:
+            return _File(self, Disk(random.Random(0)), "temporary", flags[0])
+        kind = _Database if flags[0] & apsw.SQLITE_OPEN_MAIN_DB else _File
+        try:
+            return kind(self, self._disk, name if isinstance(name, str) else name.filename(), flags[0])
+        except OSError as error:
+            raise _told(apsw.SQLITE_CANTOPEN, error) from error
+
+    def xDelete(self, filename: str, syncdir: bool) -> None:
+        """Remove a file. Removing a journal commits its transaction."""
+        crash_point(f"sqlite delete {filename}")
+        if self.has_power():
+            try:
+                self._disk.remove(filename)
+                if syncdir:
+                    self._disk.fsync_dir()
+            except OSError as error:
+                missing = isinstance(error, FileNotFoundError)
+                raise _told(
+                    apsw.SQLITE_IOERR_DELETE_NOENT if missing else apsw.SQLITE_IOERR_DELETE, error
+                ) from error
+
+    def xAccess(self, pathname: str, flags: int) -> bool:
+        """Whether there is such a file."""
+        return self.has_power() and self._disk.exists(pathname)
+
+    def xFullPathname(self, name: str) -> str:
+        """The name itself, since there is only one directory."""
+        return name
+
+    def xSleep(self, microseconds: int) -> int:
+        """Return at once, since no other code could release a lock meanwhile."""
+        return microseconds
+
+    def xCurrentTimeInt64(self) -> int:
+        """The real date, which simulations do not change."""
+        return _UNIX_EPOCH_MS + int(time.time() * 1_000)
+
+    def xGetLastError(self) -> tuple[int, str | None]:
+        """Nothing, since the raised error has the details."""
+        return 0, None
+
+
+class _File:
+    """An open file, with the methods that apsw calls.
+
+    SQLite also writes when a connection is closed, which may be long after a crash, when it is garbage. Such calls are
+    ignored without an error; only new transactions are refused.
+    """
+
+    def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
+        if not vfs.has_power():
+            raise _no_power(name)
+        create = bool(flags & apsw.SQLITE_OPEN_CREATE)
+        self._vfs = vfs
+        self._disk = disk
+        self._name = name
+        self._before_write = f"sqlite write {name}"
+        self._is_log = bool(flags & apsw.SQLITE_OPEN_WAL)
+        self._sync_name = create and bool(flags & _NEW_NAMES)
+        self._file = disk.open(name, create=create)
+
+    def xClose(self) -> None:
+        self._file.close()
+
+    def xRead(self, amount: int, offset: int) -> bytes:
+        try:
+            return self._file.pread(amount, offset)
+        except OSError as error:
+            if not self._vfs.has_power():
+                return b""
+            raise _told(apsw.SQLITE_IOERR_READ, error) from error
+
+    def xWrite(self, data: bytes, offset: int) -> None:
+        crash_point(self._before_write)
+        try:
+            self._file.pwrite(data, offset)
+        except OSError as error:
+            if not self._is_log and not self._vfs.has_power():  # only transactions write to the log
+                return
+            raise _told(apsw.SQLITE_IOERR_WRITE, error) from error
+
+    def xTruncate(self, newsize: int) -> None:
+        crash_point(f"sqlite truncate {self._name}")
+        if self._vfs.has_power():
+            try:
+                self._file.truncate(newsize)
+            except OSError as error:
+                raise _told(apsw.SQLITE_IOERR_TRUNCATE, error) from error
+
+    def xSync(self, flags: int) -> None:
+        crash_point(f"sqlite sync {self._name}")
+        if self._vfs.has_power():
+            try:
+                self._file.fsync()
+                if self._sync_name:
+                    self._disk.fsync_dir()
+                    self._sync_name = False
+            except OSError as error:
+                raise _told(apsw.SQLITE_IOERR_FSYNC, error) from error
+
+    def xFileSize(self) -> int:
+        return self._file.size if self._vfs.has_power() else 0
+
+    def xSectorSize(self) -> int:
+        return 4_096
+
+    def xDeviceCharacteristics(self) -> int:
+        return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE  # a torn write does not change adjacent bytes
+
+    def xFileControl(self, op: int, ptr: int) -> bool:
+        return False
+
+    def xLock(self, level: int) -> None:
+        """There are no other connections."""
+
+    def xUnlock(self, level: int) -> None:
+        """There are no other connections."""
+
+    def xCheckReservedLock(self) -> bool:
+        return False
+
+
+class _Database(_File, apsw.VFSFile):
+    """The locks of a database, and the shared memory for its write-ahead log.
+
+    For both SQLite uses an empty real file, a new one after each crash.
+    """
+
+    def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
+        _File.__init__(self, vfs, disk, name, flags)
+        sharing = disk.shared.get(name)
+        if not isinstance(sharing, _Sharing) or not any(file._vfs.has_power() for file in sharing.files):
+            disk.shared[name] = sharing = _Sharing()
+        sharing.files.add(self)
+        self._sharing = sharing
+        apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
+        apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)  # so that only this process has its locks
+        apsw.VFSFile.xUnlock(self, apsw.SQLITE_LOCK_NONE)
+
+    def xClose(self) -> None:
+        _File.xClose(self)
+        apsw.VFSFile.xClose(self)
+
+    def xLock(self, level: int) -> None:
+        if level == apsw.SQLITE_LOCK_SHARED and not self._vfs.has_power():  # this begins a transaction
+            error = _no_power(self._name)
+            raise _told(apsw.SQLITE_IOERR_LOCK, error) from error
+        for file in self._sharing.files:
+            if not file._vfs.has_power():
+                apsw.VFSFile.xUnlock(file, apsw.SQLITE_LOCK_NONE)  # its process did not close it
+        apsw.VFSFile.xLock(self, level)
+
+    def xUnlock(self, level: int) -> None:
+        apsw.VFSFile.xUnlock(self, level)
+
+    def xCheckReservedLock(self) -> bool:
+        return apsw.VFSFile.xCheckReservedLock(self)
+
+
+class _Sharing:
+    """An empty real file that is locked in place of one on a simulated disk, and its connections."""
+
+    def __init__(self) -> None:
+        file, self.path = tempfile.mkstemp(prefix="rpcfw-sqlite-")
+        os.close(file)
+        self.files: weakref.WeakSet[_Database] = weakref.WeakSet()
+        weakref.finalize(self, os.unlink, self.path)
+
+    def power_lost(self) -> None:
+        """Keep the connections, since they cannot be closed while the objects of a host are discarded."""
+        _left.extend(self._connections())
+
+    def close(self) -> None:
+        """Close all connections. SQLite keeps their files, which refer to the whole simulation."""
+        for connection in self._connections():
+            with contextlib.suppress(apsw.Error):  # SQLite notices that the disk has no power
+                connection.close(True)
+
+    def _connections(self) -> list[apsw.Connection]:
+        names = {file._vfs.name for file in self.files}
+        return [connection for connection in apsw.connections() if connection.open_vfs in names]
+
+
+def _no_power(name: str) -> OSError:
+    return OSError(errno.EIO, "the disk lost power since this database was opened; open it again", name)
+
+
+def _told(code: int, error: OSError) -> Exception:
+    """Convert an error of the disk to one of SQLite."""
+    told = apsw.exception_for(apsw.SQLITE_FULL if error.errno == errno.ENOSPC else code)
+    told.args = (f"{error.strerror}: {error.filename}",)
+    return told

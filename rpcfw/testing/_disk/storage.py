@@ -1,0 +1,91 @@
+"""SimStorage: `rpcfw.storage.FileStorage` on a simulated disk, with the same steps.
+
+Each step takes simulated time, so that a crash may come between any two of them, such as between a write and the end of
+its sync.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Any, TypeVar
+
+from rpcfw.storage.steps import SteppedStorage, Steps
+from rpcfw.testing._disk.disk import Disk
+
+T = TypeVar("T")
+
+
+class SimStorage(SteppedStorage):
+    """A `rpcfw.storage.Storage` on a simulated disk, such as ``SimStorage(host.disk)`` in a host's main.
+
+    `Disk.conditions` has the latencies and failures of its operations.
+    """
+
+    def __init__(self, disk: Disk) -> None:
+        super().__init__(_Files(disk), self._in_time)
+        self._disk = disk
+        self._waiting: deque[tuple[Steps[Any], asyncio.Future[Any]]] = deque()
+
+    async def _in_time(self, steps: Steps[T]) -> T:
+        """Run operations like a thread: one after the other, and to the end even if their caller was cancelled."""
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._waiting.append((steps, done))
+        if len(self._waiting) == 1:
+            self._go_on()
+        return await done
+
+    def _go_on(self) -> None:
+        """Run the next step of the first operation, and schedule the one after it."""
+        while self._waiting:
+            steps, done = self._waiting[0]
+            try:
+                step = next(steps)
+            except StopIteration as end:
+                if not done.done():
+                    done.set_result(end.value)
+            except asyncio.CancelledError:  # at a crash point
+                done.cancel()
+            except Exception as error:
+                if not done.done():
+                    done.set_exception(error)
+            else:
+                asyncio.get_running_loop().call_later(self._disk.draw_s(step), self._go_on)
+                return
+            self._waiting.popleft()
+
+
+class _Files:
+    """The system calls, on a simulated disk."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+
+    def names(self) -> list[str]:
+        return self._disk.listdir()
+
+    def read(self, name: str) -> bytes:
+        with self._disk.open(name, create=False) as file:
+            return file.read()
+
+    def create(self, name: str, data: bytes) -> None:
+        with self._disk.open(name) as file:
+            file.truncate(0)
+            file.write(data)
+
+    def append(self, name: str, data: bytes) -> None:
+        with self._disk.open(name) as file:
+            file.append(data)
+
+    def sync(self, name: str) -> None:
+        with self._disk.open(name, create=False) as file:
+            file.fsync()
+
+    def rename(self, old: str, new: str) -> None:
+        self._disk.rename(old, new)
+
+    def remove(self, name: str) -> None:
+        self._disk.remove(name)
+
+    def sync_names(self) -> None:
+        self._disk.fsync_dir()

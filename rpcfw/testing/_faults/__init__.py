@@ -1,0 +1,1 @@
+"""Fault schedules: generating, injecting and shrinking them."""

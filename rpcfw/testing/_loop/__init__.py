@@ -1,0 +1,1 @@
+"""A deterministic event loop that runs in virtual time."""

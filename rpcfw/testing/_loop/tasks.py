@@ -1,0 +1,116 @@
+"""Tasks and futures whose hashes are the same in every run.
+
+asyncio and services keep tasks in sets. A plain task hashes by its address, so a set of them would iterate differently
+in each process. What asyncio.gather returns is a future of asyncio's own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import weakref
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator
+from typing import Any, TypeVar
+
+from rpcfw._protocols.dispatcher.tasks import HandlerTask
+from rpcfw.testing._loop.clock import SimHost, context_on, current_host, host_of
+from rpcfw.testing._loop.virtual import VirtualLoop
+
+T = TypeVar("T")
+_FEW_GENERATORS = 100
+"""Number of generators that may be garbage before the list is cleaned."""
+
+
+class SimFuture(asyncio.Future[T]):
+    """A future that gets its hash from the loop when it is first needed."""
+
+    __slots__ = ("_hash",)
+    _hash: int
+
+    def __hash__(self) -> int:
+        try:
+            return self._hash
+        except AttributeError:
+            loop: VirtualLoop = self.get_loop()  # type: ignore[assignment]  # made by this loop only
+            self._hash = loop.next_hash()
+            return self._hash
+
+
+class SimTask(asyncio.Task[T]):
+    """A task that gets its hash and default name from the loop, and knows its host.
+
+    `number` counts the tasks of a loop, in the order they were made.
+    """
+
+    def __init__(
+        self,
+        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        *,
+        loop: VirtualLoop,
+        name: object = None,
+        context: contextvars.Context | None = None,
+        **options: Any,
+    ) -> None:
+        self._hash = loop.next_hash()
+        self.number = loop.next_task()
+        self.host: SimHost | None = current_host() if context is None else host_of(context)
+        own_name = f"Task-{self.number}" if name is None else str(name)
+        super().__init__(coro, loop=loop, name=own_name, context=context, **options)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
+class SimHandlerTask(HandlerTask[T], SimTask[T]):
+    """A handler's task that does not start at once."""
+
+    def _context_to_wait_in(self) -> contextvars.Context:
+        return context_on(self.host)  # a host that stands still begins with nothing
+
+
+class GeneratorsInOrder:
+    """The living asynchronous generators with their hosts, in the order they were first iterated.
+
+    Those of crashed hosts are left out, since their code may not run.
+    """
+
+    def __init__(self) -> None:
+        self._kept: dict[int, tuple[weakref.ref[AsyncGenerator[Any, Any]], weakref.ref[SimHost] | None]] = {}
+        self._swept = 0
+
+    def add(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Add a generator of the current host, by a weak reference."""
+        if len(self._kept) > 2 * self._swept + _FEW_GENERATORS:
+            self._kept = {number: entry for number, entry in self._kept.items() if entry[0]() is not None}
+            self._swept = len(self._kept)
+        self.discard(generator)  # an earlier one with the same id is dead
+        host = current_host()
+        self._kept[id(generator)] = weakref.ref(generator), None if host is None else weakref.ref(host)
+
+    def discard(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Remove a generator."""
+        self._kept.pop(id(generator), None)
+
+    def take(self, generator: AsyncGenerator[Any, Any]) -> tuple[bool, SimHost | None]:
+        """Remove a generator that is being finalized. Returns whether its code may still run, and its host."""
+        _, host = self._kept.pop(id(generator), (None, None))
+        return _may_run(host), None if host is None else host()
+
+    def clear(self) -> None:
+        """Remove all."""
+        self._kept.clear()
+
+    def __len__(self) -> int:
+        return len(list(iter(self)))
+
+    def __iter__(self) -> Iterator[AsyncGenerator[Any, Any]]:
+        living = [(ref(), host) for ref, host in self._kept.values()]
+        return (generator for generator, host in living if generator is not None and _may_run(host))
+
+
+def _may_run(host: weakref.ref[SimHost] | None) -> bool:
+    """Whether code of this host may run: it has not crashed, and still exists. None stands for no host."""
+    if host is None:
+        return True
+    known = host()
+    return known is not None and not known.dead

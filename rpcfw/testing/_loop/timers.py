@@ -1,0 +1,156 @@
+"""Timers: a heap of timers by true time, which are set by hosts whose clocks run at different rates.
+
+Timers with equal times keep their order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import heapq
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from rpcfw.testing._loop.clock import SimHost, true_time_of
+
+_FEW_CANCELLED = 100
+"""Number of cancelled timers that may stay in the heap."""
+
+
+class SimHandle(asyncio.Handle):
+    """asyncio's handle, made without a check for debug mode, where the loop makes another one."""
+
+    __slots__ = ()
+
+    def __init__(
+        self,
+        callback: Callable[..., object],
+        args: Sequence[Any],
+        loop: asyncio.AbstractEventLoop,
+        context: contextvars.Context | None = None,
+    ) -> None:
+        self._context = contextvars.copy_context() if context is None else context
+        self._loop = loop
+        self._callback = callback
+        self._args = args
+        self._cancelled = False
+        self._repr = None
+        self._source_traceback = None
+
+
+class SimTimer(asyncio.TimerHandle):
+    """A timer. `clock` is the host whose time it uses; None for true time."""
+
+    __slots__ = ("clock",)
+    clock: SimHost | None
+    _scheduled: bool
+
+    def __init__(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        args: Sequence[Any],
+        loop: asyncio.AbstractEventLoop,
+        context: contextvars.Context | None = None,
+        clock: SimHost | None = None,
+    ) -> None:
+        SimHandle.__init__(self, callback, args, loop, context)  # type: ignore[arg-type]  # the same attributes
+        self._when = when
+        self._scheduled = False
+        self.clock = clock
+
+
+class Timers:
+    """All timers of a loop."""
+
+    def __init__(self) -> None:
+        self.heap: list[tuple[float, int, SimTimer]] = []
+        self._cancelled = 0
+        self._next = itertools.count().__next__
+
+    def set(self, timer: SimTimer) -> None:
+        """Add a timer. Raises ValueError if its time is NaN."""
+        due = timer._when if timer.clock is None else _due(timer)
+        if math.isnan(due):
+            raise ValueError("a timer set for nan would never fire; give a number of seconds")
+        heapq.heappush(self.heap, (due, self._next(), timer))
+        timer._scheduled = True  # so that the loop is told of a cancellation
+
+    def next_due(self) -> float:
+        """The true time of the next timer that is not cancelled; infinite without any."""
+        heap = self.heap
+        while heap and heap[0][2]._cancelled:
+            heapq.heappop(heap)[2]._scheduled = False
+            self._cancelled -= 1
+        return heap[0][0] if heap else math.inf
+
+    def move_due(self, now: float, ready: deque[asyncio.Handle]) -> None:
+        """Move due timers to the ready queue."""
+        heap = self.heap
+        while heap and heap[0][0] <= now:
+            timer = heapq.heappop(heap)[2]
+            timer._scheduled = False
+            if timer._cancelled:
+                self._cancelled -= 1
+            else:
+                ready.append(timer)
+
+    def cancelled(self) -> None:
+        """Count a cancelled timer, and remove the cancelled ones when there are many."""
+        self._cancelled += 1
+        if self._cancelled > _FEW_CANCELLED and 2 * self._cancelled > len(self.heap):
+            self._keep(lambda timer: not timer._cancelled)
+
+    def clock_changed(self, host: SimHost) -> None:
+        """Reschedule a host's timers after a change of its clock."""
+        self.heap = [
+            (_due(timer) if timer.clock is host else due, number, timer) for due, number, timer in self.heap
+        ]
+        heapq.heapify(self.heap)
+
+    def drop(self, host: SimHost) -> None:
+        """Cancel a host's timers."""
+        self._keep(lambda timer: not timer._cancelled and timer.clock is not host)
+
+    def take(self, host: SimHost) -> list[SimTimer]:
+        """Remove and return a host's timers."""
+        taken = [timer for _, _, timer in self.heap if timer.clock is host and not timer._cancelled]
+        for timer in taken:
+            timer._scheduled = False
+        self.heap = [entry for entry in self.heap if entry[2].clock is not host or entry[2]._cancelled]
+        heapq.heapify(self.heap)
+        return taken
+
+    def clear(self) -> None:
+        """Remove all."""
+        self._keep(lambda timer: False)
+
+    def __len__(self) -> int:
+        """Number of timers that are not cancelled."""
+        return len(self.heap) - self._cancelled
+
+    def of_hosts(self) -> int:
+        """Number of these that were set by hosts."""
+        return sum(not timer._cancelled and timer.clock is not None for _, _, timer in self.heap)
+
+    def _keep(self, wanted: Callable[[SimTimer], bool]) -> None:
+        kept = []
+        for entry in self.heap:
+            if wanted(entry[2]):
+                kept.append(entry)
+            else:
+                entry[2]._scheduled = False
+                entry[2].cancel()
+        heapq.heapify(kept)
+        self.heap = kept
+        self._cancelled = 0
+
+
+def _due(timer: SimTimer) -> float:
+    when = timer.when()
+    if timer.clock is None or math.isinf(when):
+        return when
+    return true_time_of(timer.clock, when)

@@ -1,0 +1,348 @@
+"""VirtualLoop: the part of `SimLoop` that has virtual time, and decides what runs next.
+
+Tasks, futures and the network are in `SimLoop`. After
+trio's MockClock with autojump.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import itertools
+import math
+import random
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVarTuple, Unpack
+
+from rpcfw.crash_points import HOST
+from rpcfw.testing._loop.clock import START_S, SimHost, current_host, host_of
+from rpcfw.testing._loop.discarding import discard
+from rpcfw.testing._loop.guard import guarded
+from rpcfw.testing._loop.refusals import RealIOError
+from rpcfw.testing._loop.timers import SimHandle, SimTimer, Timers
+from rpcfw.testing._loop.waiting import in_order, waiting
+
+Ts = TypeVarTuple("Ts")
+
+_RESTLESS_TURNS = 1_000_000
+"""Number of consecutive turns without a wait that count as an endless busy wait."""
+_BUSY_TURNS, _BUSY_S = 1_000, 0.001
+"""After this number of such turns, this time passes, in case the code waits for time to pass."""
+_COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
+"""Numbers of turns between garbage collections, with the generation; see `steady_garbage`."""
+_FROZEN_BY_PYTHON = 1_000
+"""Python 3.12 counts some hundred immortal objects as frozen. More means that the program has frozen its own."""
+
+
+class DeadlockError(RuntimeError):
+    """All tasks wait for ever, or one is in a busy wait. The message lists what each task waits for."""
+
+
+Stuck = DeadlockError  # the older name
+
+
+@contextlib.contextmanager
+def steady_garbage() -> Iterator[None]:
+    """Collect garbage only after fixed numbers of turns of the loop, so that runs are reproducible.
+
+    Finalizers schedule callbacks, and the time of Python's own collections depends on earlier work of the process.
+    Older objects are excluded, which makes the collection at each crash quick. Code that runs a loop several times
+    should keep this context open.
+    """
+    enabled = gc.isenabled()
+    frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
+    gc.disable()
+    if frozen:
+        gc.freeze()
+    try:
+        yield
+    finally:
+        if frozen:
+            gc.unfreeze()
+        if enabled:
+            gc.enable()
+
+
+class VirtualLoop(asyncio.BaseEventLoop):
+    """The base of `SimLoop`, which documents the arguments."""
+
+    is_simulated = True
+    """Code such as the watchdog checks this, and starts no threads."""
+    _ready: deque[asyncio.Handle]
+    _stopping: bool
+    _closed: bool
+    _debug: bool
+    _thread_id: int | None
+
+    if TYPE_CHECKING:
+
+        def _check_closed(self) -> None: ...
+
+    def __init__(self, seed: int = 0, *, permute: bool = False, limit_s: float | None = None) -> None:
+        self.seed = seed
+        self.turns = 0
+        """Number of turns so far."""
+        self._now = START_S
+        self._limit_s = math.inf if limit_s is None else limit_s
+        self._ends_at = START_S + self._limit_s
+        self._rested_at = 0  # the last turn with a wait
+        self._timers = Timers()
+        self._held: dict[SimHost, list[asyncio.Handle]] = {}
+        self._buried = False
+        self._late: list[asyncio.Handle] = []  # handles of crashed hosts
+        self._rngs = 0
+        self._order = self.rng("order") if permute else None
+        self.next_task = itertools.count(1).__next__
+        """A number for a task."""
+        hashes = self.rng("hashes")
+        self.next_hash: Callable[[], int] = (
+            (lambda: hashes.getrandbits(60)) if permute else itertools.count(1).__next__
+        )
+        """A hash for a task or future."""
+        super().__init__()
+
+    def rng(self, name: str) -> random.Random:
+        """A new random generator, which depends only on the seed and the name."""
+        return random.Random(f"{self.seed}/{name}")
+
+    def new_rng(self) -> random.Random:
+        """A new random generator, which depends on the number of earlier calls. rpcfw's clients use it."""
+        self._rngs += 1
+        return self.rng(f"asked for {self._rngs}")
+
+    @contextlib.contextmanager
+    def in_order(self) -> Iterator[None]:
+        """Run ready callbacks in asyncio's own order within the block, for code that relies on it."""
+        order, self._order = self._order, None
+        try:
+            yield
+        finally:
+            self._order = order
+
+    # ------------------------------------------------------------------------------------------------ time
+
+    @property
+    def host(self) -> SimHost | None:
+        """The host that the running code belongs to."""
+        return current_host()
+
+    def time(self) -> float:
+        """Seconds on the current host's clock; true time outside of hosts."""
+        host = HOST.get()
+        return self._now if host is None else host.local(self._now)
+
+    def global_time(self) -> float:
+        """True time in seconds, from `START_S` on."""
+        return self._now
+
+    def call_later(
+        self,
+        delay: float,
+        callback: Callable[[Unpack[Ts]], object],
+        *args: *Ts,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """Call after `delay` seconds on the current host's clock."""
+        return self.call_at(self.time() + delay, callback, *args, context=context)
+
+    def call_at(
+        self,
+        when: float,
+        callback: Callable[[Unpack[Ts]], object],
+        *args: *Ts,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """Call when the current host's clock shows `when`."""
+        if self._closed:
+            self._check_closed()
+        timer = SimTimer(when, callback, args, self, context, HOST.get())
+        self._timers.set(timer)
+        return timer
+
+    def call_at_global(
+        self,
+        when: float,
+        callback: Callable[[Unpack[Ts]], object],
+        *args: *Ts,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """Call at a true time, by default in a context without a host. Equal times keep their order."""
+        if self._closed:
+            self._check_closed()
+        if context is None:
+            context = contextvars.Context()
+        timer = SimTimer(when, callback, args, self, context, None)
+        self._timers.set(timer)
+        return timer
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        if handle._scheduled:  # type: ignore[attr-defined]  # not one that has run, or is about to
+            self._timers.cancelled()
+
+    # ------------------------------------------------------------------------------------------------ hosts
+
+    def clock_changed(self, host: SimHost) -> None:
+        """Reschedule a host's timers after a change of its clock."""
+        self._timers.clock_changed(host)
+
+    def hold(self, host: SimHost) -> None:
+        """Run no code of a host until `release`. What becomes ready is kept in order."""
+        self._held.setdefault(host, [])
+
+    def release(self, host: SimHost) -> None:
+        """Run code of a held host again, beginning with what has become ready."""
+        self._ready.extend(self._held.pop(host, ()))
+
+    def bury(self, host: SimHost) -> list[asyncio.Handle]:
+        """Never run code of a host again, as after a loss of power. It must be `dead` already.
+
+        Returns its handles: to release these may run code of the host.
+        """
+        self._buried = True
+        return [*self._held.pop(host, ()), *self._timers.take(host)]
+
+    def drop_timers(self, host: SimHost) -> None:
+        """Cancel every timer that a host has set."""
+        self._timers.drop(host)
+
+    def tasks(self, host: SimHost | None = None) -> list[asyncio.Task[Any]]:
+        """The tasks that have not ended, of one host or of all, in the order they were made."""
+        tasks = in_order(asyncio.all_tasks(self))
+        hosts = ((task, getattr(task, "host", None)) for task in tasks)
+        return [
+            task for task, its in hosts if (its is host if host is not None else its is None or not its.dead)
+        ]
+
+    # ------------------------------------------------------------------------------------------------ turns
+
+    def call_soon(
+        self,
+        callback: Callable[[Unpack[Ts]], object],
+        *args: *Ts,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.Handle:
+        """Call in the next turn."""
+        if self._debug or self._closed:
+            return super().call_soon(callback, *args, context=context)
+        handle = SimHandle(callback, args, self, context)
+        self._ready.append(handle)
+        return handle
+
+    def call_soon_threadsafe(
+        self,
+        callback: Callable[[Unpack[Ts]], object],
+        *args: *Ts,
+        context: contextvars.Context | None = None,
+    ) -> asyncio.Handle:
+        """As call_soon, from this thread only. Raises RealIOError in another one."""
+        if self._thread_id not in (None, threading.get_ident()):
+            raise RealIOError("a thread of its own", "use asyncio.to_thread, which the loop runs in line")
+        return self.call_soon(callback, *args, context=context)
+
+    def run_forever(self) -> None:
+        """Run until `stop`. Blocking calls and real I/O raise RealIOError. Raises DeadlockError."""
+        with steady_garbage(), guarded():
+            super().run_forever()
+
+    def _run_once(self) -> None:
+        turns = self.turns = self.turns + 1
+        ready = self._ready
+        if not ready and not self._stopping:
+            self._jump()
+        restless = turns - self._rested_at
+        if restless and not restless % _BUSY_TURNS:
+            self._go_on(restless)
+        if not turns % _COLLECTED_EVERY[-1][0]:
+            gc.collect(next(generation for every, generation in _COLLECTED_EVERY if not turns % every))
+        timers = self._timers
+        if timers.heap and timers.heap[0][0] <= self._now:
+            timers.move_due(self._now, ready)
+        count = len(ready)
+        if count > 1 and self._order is not None:
+            _permute(ready, self._order)
+        for _ in range(count):
+            handle = ready.popleft()
+            if handle._cancelled:
+                continue
+            if not ((self._held or self._buried) and self._holds_back(handle)):
+                handle._run()
+
+    def _holds_back(self, handle: asyncio.Handle) -> bool:
+        host = host_of(handle._context)  # type: ignore[attr-defined]  # a handle always has one
+        if host is None:
+            return False
+        if host.dead:
+            self._late.append(handle)
+            return True
+        if host not in self._held:
+            return False
+        self._held[host].append(handle)
+        return True
+
+    def _jump(self) -> None:
+        due = self._timers.next_due()
+        if due == math.inf:
+            raise self._deadlock("nothing is ready and there is no timer: nothing will ever happen")
+        if due > self._ends_at:
+            raise self._deadlock(f"the limit of {self._limit_s:g} s has passed")
+        if due > self._now:
+            self._now, self._rested_at = due, self.turns
+
+    def _go_on(self, turns: int) -> None:
+        """There was no wait in this number of turns."""
+        if turns >= _RESTLESS_TURNS:
+            raise self._deadlock(
+                f"there was something to do in {turns} turns on end: something is in a busy wait"
+            )
+        self._now += _BUSY_S
+
+    def _deadlock(self, why: str) -> DeadlockError:
+        self._rested_at = self.turns  # the remaining tasks get turns and time to end
+        self._ends_at = self._now + self._limit_s
+        lines = [f"{why} ({self._now - START_S:g} s after the start, seed {self.seed})"]
+        lines += [f"  {waiting(task)}" for task in self.tasks()]
+        lines += [f"  {host.name} is held, {len(kept)} callbacks ready" for host, kept in self._held.items()]
+        return DeadlockError("\n".join(lines))
+
+    # ------------------------------------------------------------------------------------------------ the end
+
+    def close(self) -> None:
+        """Close the loop, which must not be running. Timers and ready callbacks are dropped."""
+        super().close()
+        self._timers.clear()
+        self._held.clear()
+        if self._late:
+            gc.collect()
+            discard([], self._late)
+
+    def _process_events(self, event_list: object) -> None:
+        """There are no events from outside."""
+
+    def _write_to_self(self) -> None:
+        """The loop never sleeps."""
+
+
+def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
+    """Shuffle the callbacks that may move; the others keep their order."""
+    if len(ready) == 2:  # the usual case
+        if (_may_move(ready[0]) or _may_move(ready[1])) and rng.getrandbits(1):
+            ready.rotate()
+        return
+    drawn = [handle if _may_move(handle) else None for handle in ready]
+    fixed = drawn.count(None)
+    if fixed == len(drawn):
+        return
+    staying = iter([handle for handle, free in zip(ready, drawn, strict=True) if free is None])
+    rng.shuffle(drawn)
+    ready.clear()
+    ready.extend([next(staying) if handle is None else handle for handle in drawn])
+
+
+def _may_move(handle: asyncio.Handle) -> bool:
+    if type(handle) is SimTimer:
+        return handle.clock is not None  # timers of the network keep their order, as segments must
+    return isinstance(getattr(handle._callback, "__self__", None), asyncio.Task)  # type: ignore[attr-defined]

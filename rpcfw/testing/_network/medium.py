@@ -1,0 +1,268 @@
+"""Medium: the lowest layer of the simulated network. It decides when a parcel arrives, or whether it is lost.
+
+It knows hosts, the conditions between them, and parcels. Ports, links and the content of parcels are in the layers
+above. Times are true time, without the drift of any host.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import math
+import random
+from collections.abc import Callable
+from contextvars import Context
+from typing import Protocol
+
+from rpcfw.testing._loop.trace import LOST, RECEIVE, SEND, Detail, Trace
+from rpcfw.testing._network.conditions import LOOPBACK, Conditions
+
+MAX_QUEUE_S = 1.0
+"""A datagram that would wait longer for bandwidth is lost, as in a router whose queue is full."""
+
+
+class Recorder(Protocol):
+    """Is told of events. `rpcfw.testing._loop.trace.Trace` is one."""
+
+    def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
+        """Record an event at a host, or in the whole network when `host` is empty."""
+
+
+class NoTrace:
+    """Records nothing."""
+
+    def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
+        """Ignore the event."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class NetHost:
+    """One host as the network sees it.
+
+    Attributes:
+        name: what `getaddrinfo` resolves.
+        address: 10.0.0.1 and so on; 127.0.0.1 is each host itself.
+        alive: False while its power is off; parcels to it are then lost.
+        slowness: factor for the time of all trips from and to it.
+    """
+
+    name: str
+    address: str
+    alive: bool = True
+    slowness: float = 1.0
+
+
+@dataclasses.dataclass(slots=True)
+class Parcel:
+    """A unit that is sent from a host to an address.
+
+    Attributes:
+        text: for the trace. A parcel without a text is a bare acknowledgement: it is not recorded, and uses no
+            bandwidth.
+        size: in bytes, without headers.
+        not_before: the earliest arrival, which keeps the segments of a link in order.
+        datagram: it may also arrive twice or late, or find a full queue.
+        certain: it is never lost at random. Resets are not, since nobody would send them again. For half-open links use
+            `Network.cut` and `Network.partition`.
+    """
+
+    source: NetHost
+    address: str
+    text: str
+    size: int
+    not_before: float = 0.0
+    datagram: bool = False
+    certain: bool = False
+
+
+@dataclasses.dataclass(slots=True)
+class Trip:
+    """When a parcel leaves its host, and when it would arrive; true time in seconds."""
+
+    departs: float
+    arrives: float
+
+
+Arrive = Callable[[NetHost], None]
+"""Called in a separate context each time a parcel reaches its host."""
+
+
+class Medium:
+    """The network between all hosts."""
+
+    def __init__(self, rng: random.Random, trace: Recorder, default: Conditions) -> None:
+        self.rng = rng
+        self.trace = trace
+        self._carried = trace.carried if isinstance(trace, Trace) else _recorded_by(trace)
+        self.default = default
+        self.extra_loss = 0.0
+        """The probability that a parcel is lost, in addition to the loss between its hosts."""
+        self.hosts: dict[str, NetHost] = {}
+        self._by_address: dict[str, NetHost] = {}
+        self._conditions: dict[tuple[str, str], Conditions] = {}
+        self._blocked: set[tuple[str, str]] = set()
+        self._free_at: dict[tuple[str, str], float] = {}
+        self._messages = itertools.count()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._call_at: Callable[..., asyncio.TimerHandle]
+        self.now: Callable[[], float] = self._first_now
+        """True time in seconds."""
+
+    # --------------------------------------------------------------------------------------------- hosts
+
+    def add(self, name: str) -> NetHost:
+        """A new host with the next address."""
+        number = len(self.hosts) + 1
+        host = NetHost(name, f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}")
+        self.hosts[name] = self._by_address[host.address] = host
+        return host
+
+    def at(self, source: NetHost, address: str) -> NetHost | None:
+        """The host of an address as seen by `source`; None if there is none."""
+        return source if address.startswith("127.") else self._by_address.get(address)
+
+    def set_way(self, source: str, target: str, conditions: Conditions) -> None:
+        """Set the conditions in one direction."""
+        self._conditions[source, target] = conditions
+
+    def way(self, source: NetHost, target: NetHost | None) -> Conditions:
+        """The conditions from one host to another."""
+        if target is None:
+            return self.default
+        usual = LOOPBACK if source is target else self.default
+        return self._conditions.get((source.name, target.name), usual) if self._conditions else usual
+
+    def block(self, source: str, target: str) -> None:
+        """Block one direction; a host can always reach itself."""
+        if source != target:
+            self._blocked.add((source, target))
+
+    def unblock(self, source: str | None = None, target: str | None = None) -> None:
+        """Unblock one direction, or all."""
+        if source is None or target is None:
+            self._blocked.clear()
+        else:
+            self._blocked.discard((source, target))
+
+    # ---------------------------------------------------------------------------------------------- time
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The loop of this network: the one that was running when it was first used."""
+        return self._loop or self._settle()
+
+    def _settle(self) -> asyncio.AbstractEventLoop:
+        loop = self._loop = asyncio.get_running_loop()
+        self.now = getattr(loop, "global_time", loop.time)
+        self._call_at = getattr(loop, "call_at_global", None) or _call_at_in(loop)
+        return loop
+
+    def _first_now(self) -> float:
+        self._settle()
+        return self.now()
+
+    def later(self, delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
+        """Call back after a while of true time, in a context without any host."""
+        return self.at_time(self.now() + delay_s, callback, *args)
+
+    def at_time(self, when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
+        """Call back at a true time, in a context without any host."""
+        if self._loop is None:
+            self._settle()
+        return self._call_at(when_s, callback, *args)
+
+    def soon(self, callback: Callable[[], object]) -> None:
+        """Call back in the loop's next turn, in a context without any host."""
+        self.loop.call_soon(callback, context=Context())
+
+    # --------------------------------------------------------------------------------------------- trips
+
+    def carry(self, parcel: Parcel, arrive: Arrive) -> Trip:
+        """Send a parcel. A host without power sends nothing."""
+        now = self.now()
+        source = parcel.source
+        if not source.alive:
+            return Trip(now, now)
+        target = self.at(source, parcel.address)
+        message = next(self._messages)
+        if parcel.text:
+            peer = target.name if target else parcel.address
+            self._carried(SEND, source.name, parcel.text, message, peer)
+        conditions = self.way(source, target)
+        slowness = source.slowness * (target.slowness if target else 1.0)
+        departs = now
+        if conditions.bandwidth_bytes_s is not None and target is not None and parcel.text:
+            departs = self._depart(parcel, target, conditions.bandwidth_bytes_s, slowness)
+        if target is None or self._blocked or self.extra_loss or conditions.loss or departs == math.inf:
+            why = self._lost_at_once(parcel, target, conditions, departs)
+            if why or target is None:
+                self._lose(message, parcel, target, why)
+                return Trip(departs, departs)
+        copies = 1
+        if parcel.datagram and conditions.duplicate and self.rng.random() < conditions.duplicate:
+            copies = 2
+        arrives = departs
+        for _ in range(copies):
+            trip_s = conditions.draw_latency(self.rng) * slowness
+            if parcel.datagram and conditions.reorder_s:
+                trip_s += self.rng.uniform(0, conditions.reorder_s)
+            arrives = max(departs + trip_s, parcel.not_before)
+            self._call_at(arrives, self._arrive, message, parcel, target, arrive)
+        return Trip(departs, arrives)
+
+    def _depart(self, parcel: Parcel, target: NetHost, bytes_s: float, slowness: float) -> float:
+        """When the parcel's last byte leaves its host; `math.inf` when the queue is full."""
+        now = self.now()
+        way = parcel.source.name, target.name
+        begins = max(now, self._free_at.get(way, now))
+        if parcel.datagram and begins - now > MAX_QUEUE_S:
+            return math.inf
+        self._free_at[way] = begins + parcel.size * slowness / bytes_s
+        return self._free_at[way]
+
+    def _lost_at_once(
+        self, parcel: Parcel, target: NetHost | None, conditions: Conditions, departs: float
+    ) -> str:
+        if target is None:
+            return "no such host"
+        if (parcel.source.name, target.name) in self._blocked:
+            return "partition"
+        if departs == math.inf:
+            return "queue full"
+        loss = conditions.loss
+        if self.extra_loss and parcel.source is not target:
+            loss = 1 - (1 - loss) * (1 - self.extra_loss)
+        if loss and not parcel.certain and self.rng.random() < loss:
+            return "loss"
+        return ""
+
+    def _arrive(self, message: int, parcel: Parcel, target: NetHost, arrive: Arrive) -> None:
+        if not target.alive:
+            self._lose(message, parcel, target, "host down")
+        elif self._blocked and (parcel.source.name, target.name) in self._blocked:
+            self._lose(message, parcel, target, "partition")
+        else:
+            if parcel.text:
+                self._carried(RECEIVE, target.name, parcel.text, message, parcel.source.name)
+            arrive(target)
+
+    def _lose(self, message: int, parcel: Parcel, target: NetHost | None, why: str) -> None:
+        if parcel.text:
+            peer = target.name if target else parcel.address
+            self._carried(LOST, parcel.source.name, why, message, peer)
+
+
+def _call_at_in(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.TimerHandle]:
+    def call_at(when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
+        # a new context for each, since a context that is in use cannot be entered again
+        return loop.call_at(when_s, callback, *args, context=Context())
+
+    return call_at
+
+
+def _recorded_by(trace: Recorder) -> Callable[[str, str, str, int, str], None]:
+    def carried(kind: str, host: str, text: str, message: int, peer: str) -> None:
+        trace.record(kind, host, text, message=message, peer=peer)
+
+    return carried

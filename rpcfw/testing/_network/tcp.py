@@ -1,0 +1,376 @@
+"""TcpSocket: one end of a simulated TCP connection, with sequence numbers, windows and retransmission.
+
+`SimLink` reads and writes through it; `Medium` may lose or delay its segments. After RFC 9293, with the timer of RFC
+6298 and without congestion control.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import errno
+import math
+import os
+from collections import deque
+from collections.abc import Callable
+
+from rpcfw.testing._network.byte_queue import ByteQueue, Data
+from rpcfw.testing._network.round_trips import RoundTrips
+from rpcfw.testing._network.segment import Segment, Wire
+
+Address = tuple[str, int]
+
+SEND_BUFFER_BYTES = RECEIVE_BUFFER_BYTES = 262_144
+PATIENCE_S = 30.0
+"""The connection breaks when the peer has acknowledged nothing for this time."""
+CONNECT_PATIENCE_S = 130.0
+_LEAST_RTO_S = 0.2
+_LONGEST_RTO_S, _LONGEST_CONNECT_RTO_S = 3.0, 64.0
+"""The longest timeouts. Linux goes up to 120 s, and gives up after 15 minutes, with as many attempts."""
+_ACK_DELAY_S, _ACK_BYTES = 0.04, 32_768
+"""An acknowledgement waits this long for data that can carry it, or until there are this many bytes (RFC 9293,
+3.8.6.3)."""
+_FIN_WAIT_S = 60.0
+"""How long the host waits for the peer's FIN after the process has closed the socket and all data has arrived."""
+
+
+@dataclasses.dataclass(slots=True)
+class _SentSegment:
+    """A sent segment without an acknowledgement."""
+
+    segment: Segment
+    end: int
+    departs: float
+    again: bool = False
+
+
+class TcpSocket:
+    """One end of a connection. The host's `TcpStack` calls `arrive`, the process all other methods.
+
+    Attributes:
+        local, remote: the addresses.
+        changed: called, in the network's context, when there may be something to read or the connection has opened
+            or broken; and when there is room again, if `wants_room` is set.
+        open: the handshake is complete.
+        broken: why it broke, if it did.
+        gone: it has ended. Further data is dropped, but what has arrived can still be read.
+    """
+
+    def __init__(self, wire: Wire, local: Address, remote: Address, *, dials: bool) -> None:
+        """Args: dials: True for the end that connects."""
+        self.local, self.remote = local, remote
+        self.changed: Callable[[], None] = _nothing
+        self.wants_room = False
+        self.open = self.gone = False
+        self.broken: OSError | None = None
+        self._wire = wire
+        self._medium = wire.medium
+        self._dials = dials
+        self._orphan = False
+        self._unsent = ByteQueue()
+        self._sent: deque[_SentSegment] = deque()
+        self._next = self._acked = 0
+        self._edge = 1
+        self._fin_wanted = self._fin_sent = False
+        self._expected = 0  # 0: the peer's SYN has not come
+        self._early: dict[int, Segment] = {}
+        self._inbox = ByteQueue()
+        self._told_edge = 0
+        self._fin_came = False
+        self._owes = 0  # bytes that came and are not acknowledged
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._due = self._rings_at = 0.0
+        self._progress_at = 0.0
+        self._attempts = 0
+        self._recover = 0
+        self._round_trips = RoundTrips()
+        self._expiry: asyncio.TimerHandle | None = None
+
+    def begin(self) -> None:
+        """Send the SYN."""
+        self._send_new(Segment(self._next, syn=True), "SYN")
+
+    # --------------------------------------------------------------------------------------- the process
+
+    @property
+    def room(self) -> int:
+        """Number of bytes that `write` accepts now."""
+        if self.gone:
+            return SEND_BUFFER_BYTES
+        return max(0, SEND_BUFFER_BYTES - self._unsent.size - (self._next - self._acked))
+
+    def write(self, data: Data) -> None:
+        """Send bytes, no more than there is `room` for."""
+        if not self.gone:
+            self._unsent.append(data)
+            self._pump()
+
+    def shut(self) -> None:
+        """Send a FIN after all data."""
+        self._fin_wanted = True
+        self._pump()
+
+    @property
+    def readable(self) -> int:
+        """Bytes that wait to be read."""
+        return self._inbox.size
+
+    @property
+    def at_end(self) -> bool:
+        """Whether everything was read, and the peer has sent its FIN."""
+        return self._fin_came and not self._inbox.size
+
+    def read_into(self, buffer: memoryview) -> int:
+        """Move bytes into the buffer, and return their number."""
+        data = self._inbox.take(buffer.nbytes)
+        filled = len(data)
+        buffer[:filled] = data
+        if not self.gone and self._new_edge() - self._told_edge >= RECEIVE_BUFFER_BYTES // 2:
+            self._acknowledge()
+        return filled
+
+    def close(self) -> None:
+        """Close it after the rest was delivered. With unread bytes this sends a reset, as on Linux."""
+        self._orphan, self.changed = True, _nothing
+        if self._inbox.size or not self.open:
+            self.reset()
+        else:
+            self.shut()
+            self._settle()
+
+    def reset(self) -> None:
+        """End at once; what was written and not delivered is lost."""
+        if not self.gone and self._expected:
+            self._wire.send(Segment(self._next, self._expected, rst=True), "RST")
+        self._over(None)
+
+    def vanish(self) -> None:
+        """The host has lost its power: end without telling anybody."""
+        self.changed = _nothing
+        self._over(None)
+
+    # ---------------------------------------------------------------------------------------- the system
+
+    def arrive(self, segment: Segment) -> None:
+        """A segment came."""
+        if self.gone:
+            return
+        if segment.rst:
+            self._refused()
+            return
+        if not self._expected and not segment.syn:
+            return  # it belongs to an earlier connection with the same addresses
+        self._take_ack(segment)
+        if segment.data or segment.syn or segment.fin or segment.probe:
+            self._take(segment)
+        if self._unsent.size or self._fin_wanted:
+            self._pump()
+        if self._orphan:
+            self._settle()
+
+    def _take_ack(self, segment: Segment) -> None:
+        self._edge = max(self._edge, segment.ack + segment.window)
+        now = self._medium.now()
+        if segment.ack > self._acked:
+            self._acked = segment.ack
+            self._forget_sent(now)
+            self._attempts = 0
+            self._progress_at = now
+            if self._sent:
+                self._due = max(now, self._sent[0].departs) + self._rto_s()
+                if self._acked < self._recover:
+                    self._send_again()
+                self._arm()
+            if self.wants_room:
+                self.changed()
+        elif not self._sent:
+            self._progress_at = now  # the peer answers probes: it is alive, but does not read
+        if not self.open:
+            self._check_open()
+
+    def _forget_sent(self, now: float) -> None:
+        """Remove acknowledged segments, and measure the round trip."""
+        clear = True
+        round_trip_s = math.nan
+        while self._sent and self._sent[0].end <= self._acked:
+            sent = self._sent.popleft()
+            clear = clear and not sent.again
+            round_trip_s = now - sent.departs
+        if clear:  # not with retransmitted segments, whose round trip is not known (Karn's algorithm)
+            self._round_trips.add(round_trip_s)
+
+    def _take(self, segment: Segment) -> None:
+        in_order = news = segment.number == self._expected and not self._early
+        if in_order:
+            self._append(segment)
+        elif segment.number >= self._expected:
+            self._early[segment.number] = segment
+            while (following := self._early.pop(self._expected, None)) is not None:
+                self._append(following)
+                news = True
+        if self._orphan and self._inbox.size:
+            self.reset()  # nobody will ever read it
+            return
+        if segment.syn or segment.fin or segment.probe:
+            self._acknowledge()
+        else:
+            self._owe(len(segment.data), in_order)
+        if not self.open:
+            self._check_open()
+        if news:
+            self.changed()
+
+    def _append(self, segment: Segment) -> None:
+        """Take the segment that is next in order."""
+        data = segment.data
+        self._expected = segment.number + len(data) + segment.syn + segment.fin
+        if data:
+            self._inbox.append(data)
+        if segment.fin:
+            self._fin_came = True
+
+    def _owe(self, size: int, in_order: bool) -> None:
+        """Schedule an acknowledgement; it is sent soon if a segment was lost, or if the peer waits for room."""
+        owed = self._owes
+        self._owes = owed + size
+        if not in_order or self._owes >= _ACK_BYTES > owed:
+            self._medium.soon(self._settle_debt)
+        elif self._ack_timer is None:
+            self._ack_timer = self._medium.later(_ACK_DELAY_S, self._ack_is_late)
+
+    def _ack_is_late(self) -> None:
+        self._ack_timer = None
+        self._settle_debt()
+
+    def _check_open(self) -> None:
+        if self._expected and self._acked:
+            self.open = True
+            self.changed()
+
+    def _refused(self) -> None:
+        if self._fin_came and self._fin_sent:
+            self._over(None)  # both sides have closed it, and the peer has removed it already
+        elif self._dials and not self.open:
+            self._over(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
+        else:
+            self._over(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+
+    def _settle(self) -> None:
+        """Remove the connection if the process has closed it and both sides have sent a FIN."""
+        if not self._orphan or self.gone or not self._fin_sent or self._sent:
+            return
+        if self._fin_came:
+            self._over(None)
+        elif self._expiry is None:
+            self._expiry = self._medium.later(_FIN_WAIT_S, self._over, None)
+
+    def _over(self, error: OSError | None) -> None:
+        if self.gone:
+            return
+        self.gone, self.broken = True, error
+        for timer in (self._timer, self._expiry, self._ack_timer):
+            if timer is not None:
+                timer.cancel()
+        self._timer = self._expiry = self._ack_timer = None
+        self._unsent.clear()
+        self._sent.clear()
+        self._early.clear()
+        self._wire.forget()
+        self.changed()
+
+    # ------------------------------------------------------------------------------------------- sending
+
+    def _pump(self) -> None:
+        """Send what the peer has room for."""
+        if self.gone or not self.open:
+            return
+        if self._unsent.size and self._next < self._edge:
+            most = self._wire.segment_bytes
+            while self._unsent.size and self._next < self._edge:
+                data = self._unsent.take(min(most, self._edge - self._next))
+                self._send_new(Segment(self._next, 0, 0, data), f"{len(data)} B")
+        if self._fin_wanted and not self._fin_sent and not self._unsent.size:
+            self._fin_sent = True
+            self._send_new(Segment(self._next, fin=True), "FIN")
+        if self._unsent.size and not self._sent and self._timer is None:
+            self._progress_at = self._medium.now()
+            self._due = self._progress_at + self._rto_s()
+            self._arm()  # a probe, in case the window update gets lost
+
+    def _send_new(self, segment: Segment, text: str) -> None:
+        now = self._medium.now()
+        self._next = segment.end
+        departs = self._emit(segment, text)  # the peer gets this object, so retransmissions send a copy
+        if not self._sent:
+            self._progress_at = now
+            self._due = departs + self._rto_s()
+        self._sent.append(_SentSegment(segment, self._next, departs))
+        self._arm()
+
+    def _send_again(self) -> None:
+        """Retransmit the oldest segment, unless it is still waiting for bandwidth."""
+        sent = self._sent[0]
+        if sent.departs <= self._medium.now():
+            sent.again = True
+            sent.departs = self._emit(dataclasses.replace(sent.segment), f"{sent.segment} again")
+        self._due = sent.departs + self._rto_s()
+
+    def _settle_debt(self) -> None:
+        if self._owes and not self.gone:
+            self._acknowledge()
+
+    def _acknowledge(self) -> None:
+        self._emit(Segment(self._next), "")
+
+    def _emit(self, segment: Segment, text: str) -> float:
+        """Send a segment with the present acknowledgement and window."""
+        self._owes = 0
+        self._told_edge = self._new_edge()
+        segment.ack = self._expected
+        segment.window = self._told_edge - self._expected
+        return self._wire.send(segment, text)
+
+    def _new_edge(self) -> int:
+        return self._expected + RECEIVE_BUFFER_BYTES - self._inbox.size
+
+    # --------------------------------------------------------------------------------------------- timer
+
+    def _rto_s(self) -> float:
+        """How long to wait for an acknowledgement."""
+        longest_s = _LONGEST_RTO_S if self.open or not self._dials else _LONGEST_CONNECT_RTO_S
+        return self._round_trips.timeout_s(self._attempts, longest_s)
+
+    def _arm(self) -> None:
+        """Schedule `_ring` for `_due` or earlier."""
+        if self._timer is not None:
+            if self._rings_at <= self._due:
+                return
+            self._timer.cancel()
+        self._rings_at = self._due
+        self._timer = self._medium.later(max(0.0, self._due - self._medium.now()), self._ring)
+
+    def _ring(self) -> None:
+        self._timer = None
+        if not self._sent and not self._unsent.size:
+            return
+        now = self._medium.now()
+        patience_s = CONNECT_PATIENCE_S if self._dials and not self.open else PATIENCE_S
+        gives_up_at = self._progress_at + patience_s
+        if now >= self._due:
+            if now >= gives_up_at:
+                self._over(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+                return
+            self._attempts += 1
+            if self._sent:
+                self._recover = self._next
+                self._send_again()
+            else:
+                departs = self._emit(Segment(self._next, probe=True), "probe")
+                self._due = departs + self._rto_s()
+            self._due = min(self._due, max(gives_up_at, now + _LEAST_RTO_S))
+        self._arm()
+
+
+def _nothing() -> None:
+    """Used as long as there is no process."""

@@ -1,0 +1,324 @@
+"""The pytest plugin: runs simulated tests with many seeds, and has fixtures for services without a network.
+
+An async test with the fixture `simulation` is a scenario and runs on a simulated cluster. One with `virtual_clock` runs
+on an event loop in virtual time. To pytest and its other plugins, both look like synchronous tests.
+
+pytest loads this plugin in every project that has rpcfw installed. So rpcfw itself is imported only when a fixture is
+used, and a project's own fixtures or marks of the same names take precedence.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import shlex
+import sys
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import pytest
+
+if TYPE_CHECKING:
+    from rpcfw import Client
+    from rpcfw.testing._loop.virtual_clock import VirtualClock
+    from rpcfw.testing._registry.fake import FakeRegistry
+    from rpcfw.testing._simulation import Simulation
+
+InMemory: TypeAlias = "Callable[..., AbstractAsyncContextManager[Client]]"
+
+_SIMULATION, _CLOCK = "simulation", "virtual_clock"
+_FIXTURES = (_SIMULATION, _CLOCK, "rpcfw_memory", "rpcfw_registry")
+_MARK = "seeds"
+_played = pytest.StashKey["Simulation"]()
+"""The simulation that the test ran last."""
+
+
+# ------------------------------------------------------------------------------------------------ settings
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the options for seeds."""
+    group = parser.getgroup("rpcfw", "simulated clusters")
+    group.addoption(
+        "--rpcfw-seeds",
+        type=int,
+        metavar="N",
+        help="run each test marked `seeds` with N seeds, whatever its mark says",
+    )
+    group.addoption("--rpcfw-seed", type=int, metavar="SEED", help="run simulated tests with this seed only")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Refuse a number of seeds below 1."""
+    count: int | None = config.getoption("rpcfw_seeds")
+    if count is not None and count < 1:
+        raise pytest.UsageError(f"--rpcfw-seeds {count} runs nothing: give at least 1")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection(session: pytest.Session) -> None:
+    """Declare the mark before tests are imported, unless the project has a mark or fixture of that name."""
+    config = session.config
+    declared = any(line.startswith(_MARK) for line in config.getini("markers"))
+    # conftest modules too
+    plugins = [getattr(plugin, "__dict__", {}) for plugin in config.pluginmanager.get_plugins()]
+    if not declared and all(names.get(_SIMULATION, simulation) is simulation for names in plugins):
+        config.addinivalue_line(
+            "markers",
+            f"{_MARK}(count, first=0): run this test, which takes `{_SIMULATION}`, with this number of seeds",
+        )
+
+
+def _seeds_of(item: pytest.Item) -> Sequence[int]:
+    """The seeds with which to run a test."""
+    only: int | None = item.config.getoption("rpcfw_seed")
+    if only is not None:
+        return [only]
+    mark = item.get_closest_marker(_MARK)
+    if mark is None:
+        return [0]
+    try:
+        count, first = _read(*mark.args, **mark.kwargs)
+    except TypeError:
+        count, first = 0, 0
+    if count < 1:
+        pytest.fail(
+            f"{mark} runs nothing; write @pytest.mark.{_MARK}(100) or @pytest.mark.{_MARK}(100, first=5000)",
+            pytrace=False,
+        )
+    count = item.config.getoption("rpcfw_seeds") or count
+    return range(first, first + count)
+
+
+def _read(count: int, first: int = 0) -> tuple[int, int]:
+    return int(count), int(first)
+
+
+# ------------------------------------------------------------------------------------------------ fixtures
+
+
+@pytest.fixture
+def rpcfw_memory() -> InMemory:
+    """The context manager `in_memory`: serves implementations in memory and returns a client for them."""
+    from rpcfw.testing.memory import in_memory
+
+    return in_memory
+
+
+@pytest.fixture
+def rpcfw_registry() -> FakeRegistry:
+    """A function that makes in-memory registries with a shared store.
+
+    Call it once for each server, client or simulated host.
+    """
+    from rpcfw.testing._registry.fake import FakeRegistry
+
+    return FakeRegistry()
+
+
+@pytest.fixture
+def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
+    """A simulated cluster that has not run yet. Its seed is that of ``--rpcfw-seed``, or 0.
+
+    An async test with this fixture is a scenario and runs on the cluster. With the mark `seeds`, it gets a new cluster
+    for each seed.
+    """
+    item: pytest.Function = request.node
+    if _makes_its_own(item):
+        _refuse_others(item)
+        yield None  # type: ignore[misc]  # the test gets new ones
+        return
+    from rpcfw.testing._simulation import Simulation
+
+    made = item.stash[_played] = Simulation(_seeds_of(item)[0])
+    yield made
+    if not made.loop.is_closed():
+        made.loop.finish()
+
+
+@pytest.fixture
+def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
+    """Virtual time, in which waiting takes no real time.
+
+    An async test with this fixture runs in it; a synchronous one calls its `run`.
+    """
+    from rpcfw.testing._loop.virtual_clock import VirtualClock
+
+    clock = VirtualClock(_seeds_of(request.node)[0])
+    yield clock
+    clock.close()
+
+
+def _refuse_others(item: pytest.Function) -> None:
+    """Refuse other fixtures that use the simulation, as they would keep the cluster of the first seed."""
+    definitions: Mapping[str, Sequence[Any]] = item._fixtureinfo.name2fixturedefs
+    others = [name for name, found in definitions.items() if found and _SIMULATION in found[-1].argnames]
+    if others:
+        pytest.fail(
+            f"the fixture {others[0]!r} takes {_SIMULATION!r}, and this test is given a new one for each seed: make "
+            "that fixture a function which the test calls",
+            pytrace=False,
+        )
+
+
+# ------------------------------------------------------------------------------------------------ collection
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
+    """Hide from other plugins that a simulated test is async, as they would run it on their own event loop."""
+    _take_over(metafunc.definition)
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Do the same for collected items, after all other plugins."""
+    made = yield
+    for item in made if isinstance(made, list) else [made]:
+        if isinstance(item, pytest.Function):
+            _take_over(item)
+    return made
+
+
+def _take_over(item: pytest.Function) -> None:
+    """Replace a simulated test by a synchronous function."""
+    test = item.obj
+    if _makes_its_own(item):
+        play = functools.partial(_play_seeds, item, test)
+    elif inspect.iscoroutinefunction(test) and _takes(item, _CLOCK):
+        play = functools.partial(_play_in_time, test)
+    else:
+        return
+
+    @functools.wraps(test)
+    def played(**arguments: Any) -> None:
+        play(arguments)
+
+    played.__dict__["rpcfw_test"] = test
+    item.obj = played
+
+
+def _makes_its_own(item: pytest.Function) -> bool:
+    """Whether this plugin runs the test, and makes a simulation for each seed."""
+    if not _takes(item, _SIMULATION):
+        return False
+    return inspect.iscoroutinefunction(_test_of(item)) or item.get_closest_marker(_MARK) is not None
+
+
+def _takes(item: pytest.Function, name: str) -> bool:
+    """Whether a test has a fixture of this name as a parameter, and it is this plugin's."""
+    fixtures = item._fixtureinfo
+    return (
+        name in fixtures.argnames
+        and _is_ours(fixtures.name2fixturedefs.get(name))
+        and name in inspect.signature(_test_of(item)).parameters
+    )
+
+
+def _is_ours(definitions: Sequence[Any] | None) -> bool:
+    """Whether the fixture definition that takes precedence, the last one, is this plugin's."""
+    return definitions is not None and bool(definitions) and definitions[-1].func.__module__ == __name__
+
+
+def _test_of(item: pytest.Function) -> Callable[..., Any]:
+    test: Callable[..., Any] = getattr(item.obj, "rpcfw_test", item.obj)
+    return test
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Refuse the mark `seeds` on a test where it has no effect."""
+    marked = any(mark.name == _MARK for mark in item.own_markers)
+    if not marked or not isinstance(item, pytest.Function) or _makes_its_own(item):
+        return
+    if any(_takes(item, name) for name in _FIXTURES):
+        pytest.fail(f"a test marked {_MARK!r} has to take the fixture {_SIMULATION!r}", pytrace=False)
+
+
+# ------------------------------------------------------------------------------------------------ running
+
+
+def _play_in_time(test: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
+    clock: VirtualClock = arguments[_CLOCK]
+    clock.run(lambda: test(**arguments))
+
+
+def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
+    """Run a test with each seed until one fails."""
+    from rpcfw.testing._scenario import many_runs
+
+    seeds = _seeds_of(item)
+    with many_runs() as tidy:
+        for number, seed in enumerate(seeds):
+            try:
+                _play(item, test, arguments, seed)
+            except (pytest.skip.Exception, KeyboardInterrupt):
+                raise
+            except BaseException as error:
+                error.add_note(
+                    f"seed {seed}, after {number} that passed; to replay it: {_command(item, seed)}"
+                )
+                raise
+            del item.stash[_played]
+            if len(seeds) > 1:
+                tidy()
+
+
+def _play(item: pytest.Function, test: Callable[..., Any], arguments: Mapping[str, Any], seed: int) -> None:
+    from rpcfw.testing._loop.virtual import steady_garbage
+    from rpcfw.testing._simulation import Simulation
+
+    with steady_garbage():
+        simulation = item.stash[_played] = Simulation(seed)
+        given = {**arguments, _SIMULATION: simulation}
+        if inspect.iscoroutinefunction(test):
+            simulation.run(lambda _: test(**given))
+            return
+        try:
+            test(**given)
+        finally:
+            if not simulation.loop.is_closed():
+                simulation.loop.finish()
+
+
+def _command(item: pytest.Item, seed: int) -> str:
+    return f"pytest {shlex.quote(item.nodeid)} --rpcfw-seed {seed}"
+
+
+# ------------------------------------------------------------------------------------------------ reports
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the seed and the timeline to the report of a failure, and hide rpcfw's own stack frames."""
+    if call.excinfo is not None:
+        _hide_ways_of_calls()
+    report = yield
+    played = item.stash.get(_played, None)
+    if call.when == "call" and report.failed and played is not None:
+        from rpcfw.testing.timeline import FAILURE_LINES, as_text
+
+        told = f"seed {played.seed}; to replay it: {_command(item, played.seed)}\n\n"
+        faults = played.faults()
+        if faults:
+            told += f"faults:\n{faults}\n\n"
+        report.sections.append(("rpcfw simulation", told + as_text(played.trace, last=FAILURE_LINES)))
+    if call.when == "teardown" and played is not None:
+        del item.stash[_played]
+    return report
+
+
+def _hide_ways_of_calls() -> None:
+    """Hide the stack frames between a test's call and the error. ``--full-trace`` shows them."""
+    if (errors := sys.modules.get("rpcfw.errors")) is None:
+        return
+
+    def is_of_a_call(error: pytest.ExceptionInfo[BaseException]) -> bool:
+        return isinstance(error.value, (errors.RpcError, errors.ServiceError))
+
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("rpcfw.", __name__)):
+            vars(module).setdefault("__tracebackhide__", is_of_a_call)

@@ -1,0 +1,1 @@
+"""A fake registry, and the building blocks of the registry contract tests."""

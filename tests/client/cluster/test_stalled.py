@@ -1,0 +1,278 @@
+"""A server that hangs while calls come: who notices it, how soon, and what becomes of the calls it holds."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+
+import pytest
+
+import rpcfw
+from rpcfw._client.cluster.events import ClusterEvent, EventKind
+from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.cluster.silence import Silence
+from rpcfw.balancer import Balancer, LeastInFlight, LeastLoaded, PowerOfTwo, RoundRobin, ShortestResponse
+from rpcfw.testing import Host, Simulation, simulate
+from tests.protocols.calls.place import limits
+
+SERVERS = ("s1", "s2", "s3")
+ENDPOINTS = [f"tcp://{name}:7000" for name in SERVERS]
+HANGS_S = 12.0
+POLICIES = {
+    "PowerOfTwo": lambda rng: PowerOfTwo(rng=rng),
+    "RoundRobin": lambda rng: RoundRobin(),
+    "LeastInFlight": lambda rng: LeastInFlight(rng=rng),
+    "LeastLoaded": lambda rng: LeastLoaded(rng=rng),
+    "ShortestResponse": lambda rng: ShortestResponse(rng=rng),
+}
+
+
+@rpcfw.service("tests.Till")
+class Till:
+    """Prices may be asked twice, sales may not."""
+
+    def __init__(self, ran: Counter[int] | None = None, locked: asyncio.Event | None = None) -> None:
+        self._ran = Counter() if ran is None else ran
+        self._locked = locked or asyncio.Event()
+
+    @rpcfw.idempotent
+    async def price(self, sku: int) -> int:
+        """Some milliseconds of work, or no end of it."""
+        await asyncio.sleep(0.002)
+        if self._locked.is_set():
+            await asyncio.Event().wait()
+        return sku
+
+    async def sell(self, number: int) -> int:
+        """Write it down."""
+        self._ran[number] += 1
+        await asyncio.sleep(0.002)
+        return number
+
+    @rpcfw.idempotent
+    async def wait(self, seconds: float) -> str:
+        """Take that long, with an idle loop."""
+        await asyncio.sleep(seconds)
+        return "done"
+
+
+class Course:
+    """Calls at a steady rate to three servers, and what became of them."""
+
+    def __init__(
+        self, simulation: Simulation, balancer: Balancer | None = None, streams: int = 2048, **options: object
+    ) -> None:
+        self.limits = limits(connection=rpcfw.ConnectionLimits(max_streams=streams))
+        self.ran: Counter[int] = Counter()
+        self.events: list[ClusterEvent] = []
+        self.failed: list[str] = []
+        self.slow = 0
+        self.answered: set[int] = set()
+        self.calls: set[asyncio.Task[None]] = set()
+        self.locked = {name: asyncio.Event() for name in SERVERS}
+        for name in SERVERS:
+            simulation.host(name, self._serve)
+        self.client = rpcfw.connect(
+            *ENDPOINTS, balancer=balancer, cluster=ClusterOptions(on_event=self.events.append), **options
+        )
+        self.till = self.client.stub(Till)
+
+    async def _serve(self, host: Host) -> None:
+        async with rpcfw.serve(
+            Till(self.ran, self.locked[host.name]), listen="tcp://0.0.0.0:7000", limits=self.limits
+        ):
+            await asyncio.Event().wait()
+
+    async def call(self, lasts_s: float, per_s: int, *, sales: bool = False) -> None:
+        """Make calls for so long, every other one a sale if there are any."""
+        loop = asyncio.get_running_loop()
+        for number in range(int(lasts_s * per_s)):
+            call = loop.create_task(
+                self._one(len(self.ran) + 10_000 * number, is_sale=sales and number % 2 == 1)
+            )
+            self.calls.add(call)
+            await asyncio.sleep(1 / per_s)
+
+    async def _one(self, number: int, *, is_sale: bool) -> None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            if is_sale:
+                await self.till.sell(number)
+                self.answered.add(number)
+            else:
+                assert await self.till.price(number) == number
+        except rpcfw.RpcError as error:
+            self.failed.append(f"{'sale' if is_sale else 'price'}: {error}")
+        self.slow += loop.time() - began > 1.0
+
+    def told(self, kind: EventKind) -> list[str]:
+        """Whom an event was about, in order."""
+        return [event.endpoint for event in self.events if event.kind is kind]
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.slow
+def test_no_call_fails_or_waits_for_a_second_while_a_server_hangs(policy: str) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, POLICIES[policy](random.Random(simulation.seed)))
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            await course.call(3, 100)
+            simulation.pause("s2")
+            await course.call(HANGS_S, 500 if policy == "PowerOfTwo" else 100)
+            simulation.resume("s2")
+            await course.call(3, 100)
+            await asyncio.gather(*course.calls)
+        assert course.failed == []
+        assert course.slow == 0
+        assert course.told(EventKind.STALLED) == ["tcp://s2:7000"]
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("policy", ["PowerOfTwo", "LeastInFlight", "ShortestResponse"])
+@pytest.mark.slow
+def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(policy: str) -> None:
+    """As with a database that locks: no latency tells of it, since no call ends."""
+
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, POLICIES[policy](random.Random(simulation.seed)), timeout_s=60)
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            await course.call(2, 200)
+            course.locked["s2"].set()
+            await course.call(30, 200)
+            (node,) = [node for node in client.nodes if node.endpoint.host == "s2"]
+            assert 0 < node.in_flight < 20
+        await asyncio.gather(*course.calls)
+
+    simulate(scenario, 1)
+
+
+def test_what_may_not_run_twice_does_not_and_new_calls_avoid_the_server_that_hangs() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, timeout_s=30)
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            await course.call(2, 200, sales=True)
+            simulation.pause("s2")
+            await course.call(1, 200, sales=True)
+            (node,) = [node for node in client.nodes if node.endpoint.host == "s2"]
+            held = node.in_flight
+            await course.call(7, 200, sales=True)
+            assert 0 < node.in_flight == held, "sales wait for their answer, and no others came"
+            simulation.resume("s2")
+            await course.call(3, 200, sales=True)
+            await asyncio.gather(*course.calls)
+        assert course.failed == []
+        assert set(course.ran.values()) == {1}
+        assert course.slow == held
+
+    simulate(scenario, 1)
+
+
+def test_a_call_that_takes_long_stays_where_it_is_while_its_server_answers_pings() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, timeout_s=60)
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            route = rpcfw.CallRoute()
+            assert await rpcfw.with_options(course.till, route=route).wait(30) == "done"
+            assert len(route.tried) == 1
+        assert course.told(EventKind.STALLED) == []
+        assert course.told(EventKind.DOWN) == [], "nor was the client sent away for its pings"
+
+    simulate(scenario, 1)
+
+
+def test_calls_stay_where_every_server_hangs() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation)
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            await course.call(1, 100)
+            for name in SERVERS:
+                simulation.pause(name)
+            await course.call(3, 100)
+            for name in SERVERS:
+                simulation.resume(name)
+            await asyncio.gather(*course.calls)
+        assert course.failed == []
+
+    simulate(scenario, 1)
+
+
+def test_calls_are_taken_from_servers_that_stall_all_the_time_within_a_budget() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, RoundRobin(), timeout_s=60)
+        moved = 0
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            for number in range(30):
+                routes = [rpcfw.CallRoute() for _ in range(30)]
+                calls = [
+                    asyncio.create_task(rpcfw.with_options(course.till, route=route).price(1))
+                    for route in routes
+                ]
+                simulation.pause(SERVERS[number % 3])
+                await asyncio.sleep(3)
+                simulation.resume(SERVERS[number % 3])
+                await asyncio.gather(*calls)
+                moved += sum(route.moved for route in routes)
+        assert 50 <= moved <= 50 + 0.1 * 900
+
+    simulate(scenario, 1)
+
+
+def test_a_peer_is_given_more_time_where_its_answers_were_slow_lately() -> None:
+    silence, stalls = Silence(), []
+    for number in range(4):
+        asked_at = 10.0 * number
+        silence.pinged(asked_at, 1.0)
+        for tick in range(1, 6):  # the answer comes after a second
+            silence.look(asked_at + 0.2 * tick, asked_at + 1.0 if tick == 5 else asked_at - 1, 0.0, owes=True)
+            stalls.append(silence.stalled)
+    assert stalls[:5] == [False, True, True, True, False]
+    assert not any(stalls[5:])
+
+
+def test_pings_of_a_silent_peer_come_early_once_and_not_twice_in_a_row() -> None:
+    silence = Silence()
+    silence.pinged(0.0, 1.0)
+    assert silence.may_ping(0.3, 1.0)
+    silence.pinged(0.3, 1.0)
+    assert not silence.may_ping(1.2, 1.0)
+    assert silence.may_ping(1.3, 1.0)
+
+
+def test_calls_that_wait_for_their_turn_at_a_server_that_hangs_are_made_elsewhere_as_well() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, RoundRobin(), streams=4, timeout_s=60)
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            await course.call(1, 100)
+            simulation.pause("s2")
+            began = simulation.elapsed_s
+            await asyncio.gather(*(course.till.price(number) for number in range(60)))
+            assert simulation.elapsed_s - began < 5
+
+    simulate(scenario, 1)
+
+
+def test_calls_that_may_not_run_twice_leave_the_queue_of_a_server_that_hangs() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        course = Course(simulation, RoundRobin(), streams=4, timeout_s=5)
+        async with course.client as client:
+            await client.ready(Till, nodes=3)
+            await course.call(1, 100)
+            simulation.pause("s2")
+            sales = [course.till.sell(number) for number in range(1_000_000, 1_000_060)]
+            outcomes = await asyncio.gather(*sales, return_exceptions=True)
+            simulation.resume("s2")
+        lost = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
+        assert len(lost) == 4, "these were sent, and may have run"
+        assert max(course.ran.values()) == 1
+
+    simulate(scenario, 1)

@@ -1,0 +1,92 @@
+"""Which form of the core runs."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+import sys
+import types
+from typing import Any
+
+import pytest
+
+from rpcfw._core.call import Call
+from rpcfw._core.speedups import choice
+
+
+def test_the_environment_asks_for_the_plain_core(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RPCFW_CORE", "plain")
+    assert choice._compiled() is None
+
+
+def test_another_word_is_refused_with_what_to_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RPCFW_CORE", "quick")
+    with pytest.raises(ImportError, match="RPCFW_CORE='quick' in the environment: write plain or compiled"):
+        choice._compiled()
+
+
+def test_a_core_that_was_not_built_is_missed_by_who_asks_for_it_alone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(sys.modules, "rpcfw._core.speedups.compiled", None)  # importing it fails
+    monkeypatch.delenv("RPCFW_CORE", raising=False)
+    assert choice._compiled() is None
+    monkeypatch.setenv("RPCFW_CORE", "compiled")
+    with pytest.raises(ImportError, match="install rpcfw where there is a C compiler"):
+        choice._compiled()
+
+
+def test_the_plain_core_runs_where_asyncio_lacks_what_the_compiled_one_needs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def load(name: str) -> Any:
+        raise AttributeError("module 'asyncio.tasks' has no attribute '_enter_task'")
+
+    monkeypatch.delenv("RPCFW_CORE", raising=False)
+    monkeypatch.setattr(importlib, "import_module", load)
+    assert choice._compiled() is None
+
+
+def test_a_core_that_was_built_from_an_older_source_does_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(
+        sys.modules, "rpcfw._core.speedups.compiled", types.ModuleType("rpcfw._core.speedups.compiled")
+    )
+    monkeypatch.delenv("RPCFW_CORE", raising=False)
+    assert choice._compiled() is None
+    monkeypatch.setenv("RPCFW_CORE", "compiled")
+    with pytest.raises(ImportError, match="built from another version: install rpcfw again"):
+        choice._compiled()
+
+
+def test_the_fields_of_a_call_are_where_the_compiled_core_reads_them() -> None:
+    fields = Call.__struct_fields__
+    assert fields[:4] == ("method", "arguments", "deadline", "metadata_bytes")
+    assert fields[7] == "traffic"
+
+
+IMPORTED_LATER = """
+import asyncio, contextlib
+import rpcfw
+
+with contextlib.suppress(ImportError):  # it may not be built
+    import rpcfw._core.speedups.compiled
+
+@rpcfw.service
+class Greeter:
+    async def hello(self) -> str:
+        return "hello"
+
+async def main():
+    async with rpcfw.serve(Greeter()) as server, rpcfw.connect(server.endpoint) as client:
+        print(await client.stub(Greeter).hello())
+
+asyncio.run(main())
+"""
+
+
+def test_who_imports_the_compiled_core_beside_the_plain_one_changes_nothing() -> None:
+    command, setting = [sys.executable, "-c", IMPORTED_LATER], {**os.environ, "RPCFW_CORE": "plain"}
+    assert (
+        subprocess.run(command, check=False, env=setting, capture_output=True, text=True).stdout == "hello\n"
+    )

@@ -1,0 +1,22 @@
+"""What a session does with what it reads, in both forms of the core."""
+
+from __future__ import annotations
+
+import pytest
+
+from rpcfw._core.budget import Budget
+from rpcfw._protocols.native.resources import Resources
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.wire.handshake import ConnectionLimits
+
+
+async def test_a_session_without_a_link_refuses_what_is_read() -> None:
+    """As where a link fails when it is introduced, and delivers all the same."""
+    session = Session(
+        Resources(Budget(1 << 20)),
+        ConnectionLimits(),
+        on_open=lambda: None,
+        on_lost=lambda reason, error: None,
+    )
+    with pytest.raises(AttributeError):
+        session.buffer_updated(1)

@@ -1,0 +1,145 @@
+"""The compiled decoder of dataclasses gives what msgspec gives, or leaves the message to it."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from typing import Any
+
+import msgspec
+import pytest
+
+from rpcfw._core.codec.records import quick_decoder
+from rpcfw._core.speedups import choice
+
+SEED = 20_261_218
+
+
+@dataclasses.dataclass
+class Line:
+    sku: str
+    count: int
+    price: float
+    note: str | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Place:
+    street: str
+    data: bytes
+
+
+@dataclasses.dataclass(kw_only=True)
+class Order:
+    number: int
+    lines: list[Line]
+    place: Place | None
+    is_paid: bool
+    more: list[list[int | str]]
+
+
+@dataclasses.dataclass
+class Counted:
+    number: int
+
+    def __post_init__(self) -> None:
+        self.number += 1
+
+
+@dataclasses.dataclass
+class Ending:
+    number: int
+
+    def __del__(self) -> None:
+        """It would be called for objects that the core has begun and given up."""
+
+
+ORDER = Order(
+    number=7,
+    lines=[Line("tea", 2, 1.5), Line("größe", -70_000, 0.0, "n" * 300), Line("", 2**40, 1e300, "")],
+    place=Place("Main", b"\x00" * 70_000),
+    is_paid=True,
+    more=[[], [1, "two", -33]],
+)
+
+
+@dataclasses.dataclass
+class Left:
+    """Notes which messages are left to it."""
+
+    decode: Any
+    calls: int = 0
+
+    def __call__(self, data: bytes) -> Any:
+        self.calls += 1
+        return self.decode(data)
+
+
+def decoders(declared: Any) -> tuple[Any, Left]:
+    left = Left(msgspec.msgpack.Decoder(declared).decode)
+    return quick_decoder(declared, left), left
+
+
+@pytest.fixture(autouse=True)
+def _is_compiled() -> None:
+    if choice.records is None:
+        assert decoders(Order)[0].__class__ is Left  # all is left to msgspec
+
+
+def test_what_fits_exactly_is_decoded_in_the_core() -> None:
+    decode, left = decoders(Order)
+    assert decode(msgspec.msgpack.encode(ORDER)) == ORDER
+    assert left.calls == (choice.records is None)
+    data = dataclasses.asdict(ORDER)
+    assert decode(msgspec.msgpack.encode(dict(reversed(data.items())))) == ORDER
+    assert left.calls == 2 * (choice.records is None)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ({"sku": "tea", "count": 2, "price": 3}, Line("tea", 2, 3.0)),
+        ({"sku": "tea", "count": 2, "price": 3.0}, Line("tea", 2, 3.0)),
+        ({"sku": "tea", "count": 2, "price": 3.0, "note": None, "unknown": 1}, Line("tea", 2, 3.0)),
+    ],
+)
+def test_what_is_to_be_converted_is_left_to_msgspec(line: dict[str, Any], expected: Line) -> None:
+    decode, left = decoders(Line)
+    assert decode(msgspec.msgpack.encode(line)) == expected
+    assert left.calls == 1
+
+
+@pytest.mark.parametrize("declared", [Counted, Ending])
+def test_classes_that_do_more_than_keep_their_fields_are_left_to_msgspec(declared: Any) -> None:
+    decode, left = decoders(list[declared])
+    assert decode is left
+
+
+def test_broken_messages_end_as_with_msgspec() -> None:
+    rng, whole = (
+        random.Random(SEED),
+        msgspec.msgpack.encode(dataclasses.replace(ORDER, place=Place("Main", b"x" * 9))),
+    )
+    decode, left = decoders(Order)
+    for turn in range(5_000):
+        data = bytearray(whole)
+        for _ in range(rng.randint(1, 3)):
+            data[rng.randrange(len(data))] = rng.randrange(256)
+        broken = bytes(data[: rng.randrange(len(data)) if rng.random() < 0.2 else None])
+        outcomes = [_outcome(each, broken) for each in (decode, left.decode)]
+        assert outcomes[0] == outcomes[1], f"seed {SEED}, turn {turn}: {broken!r}"
+
+
+def _outcome(decode: Any, data: bytes) -> str:
+    try:
+        return repr(decode(data))  # so that a NaN equals itself
+    except msgspec.MsgspecError as error:
+        return f"{type(error).__name__}: {error}"
+
+
+def test_classes_that_hold_each_other_many_times_are_left_to_msgspec() -> None:
+    cls: Any = int
+    for level in range(64):  # 2 ** 64 places
+        cls = dataclasses.make_dataclass(f"Level{level}", [("left", cls), ("right", cls)])
+    decode, left = decoders(cls)
+    assert decode is left

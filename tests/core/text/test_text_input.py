@@ -1,0 +1,65 @@
+"""Texts as people, Windows and other programs save them: the same text, or the cause and how to fix it."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+
+from rpcfw._core.text.text_input import TextError, json_of, lines_of, text_of
+
+TEXT = '{"sku": "Bücher"}\n{"sku": "茶"}\n'
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_a_text_is_the_same_in_each_encoding_that_says_so_and_with_all_line_ends(
+    encoding: str, line_end: str
+) -> None:
+    data = TEXT.replace("\n", line_end).encode(encoding)
+    assert text_of(data) == TEXT
+    assert list(lines_of(io.BytesIO(data).read)) == TEXT.split("\n")
+
+
+def test_lines_that_come_in_small_pieces_are_whole() -> None:
+    file = io.BytesIO(TEXT.replace("\n", "\r\n").encode())
+    assert list(lines_of(lambda _: file.read(3))) == TEXT.split("\n")
+
+
+def test_files_joined_to_one_may_have_a_mark_each() -> None:
+    data = "1\n".encode("utf-8-sig") * 2
+    assert [json_of(line) for line in lines_of(io.BytesIO(data).read) if line] == [1, 1]
+
+
+def test_a_legacy_code_page_is_refused_with_its_line() -> None:
+    data = TEXT.replace("茶", "tea").encode("cp1252")
+    with pytest.raises(TextError) as caught:
+        text_of(b"\n" + data)
+    assert str(caught.value) == r'line 2: not UTF-8: {"sku": "B\xfccher"}; save it as UTF-8'
+    with pytest.raises(TextError, match=r"^line 2: not UTF-8"):
+        list(lines_of(io.BytesIO(b"\n" + data).read))
+
+
+def test_a_text_cut_off_within_a_character_is_refused() -> None:
+    with pytest.raises(TextError, match="it begins like UTF-16, but is not valid; save it as UTF-8"):
+        text_of("ab".encode("utf-16")[:-1])
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("", "; it is empty"),
+        ("{\n“sku”: 1}", 'line 2: .*; “ is a typographic quote, write "$'),
+        ('{"sku": "tea”}', '; ” is a typographic quote, write "$'),
+        ("{\xa0}", "; U\\+00A0 is not a plain space, type one in its place$"),
+        ("[1,\n]", "; leave out the comma before ]$"),
+        ("```json\n{}\n```", "; leave out the lines with ```, which are Markdown$"),
+        ("// all\n{}", "; leave out the comment$"),
+        ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: 'a' is there twice; keep one of them$"),
+        ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' is there twice"),
+        ("[" * 100_000, "values are nested too deeply"),
+    ],
+)
+def test_what_is_not_json_is_told_with_the_cause(text: str, problem: str) -> None:
+    with pytest.raises(TextError, match=problem):
+        json_of(text)

@@ -1,0 +1,73 @@
+"""What a handler leaves running, and what serves no call at all: whose deadline holds for it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+import pytest
+
+import rpcfw
+from tests.protocols.calls.place import Place
+from tests.protocols.calls.virtual import virtual_time
+
+
+@rpcfw.service
+class Leaf:
+    """Takes five seconds, and tells how long it was given."""
+
+    async def slow(self) -> float:
+        left_s = rpcfw.current_call().remaining_s(asyncio.get_running_loop())
+        await asyncio.sleep(5)
+        return left_s
+
+
+@rpcfw.service
+class Leaving:
+    """Leaves a call running behind its own reply."""
+
+    def __init__(self, leaf: Leaf) -> None:
+        self.leaf = leaf
+        self.tasks: list[asyncio.Task[float]] = []
+
+    async def later(self) -> None:
+        async def work() -> float:
+            await asyncio.sleep(3)  # the handler has returned long ago, and its time is over
+            return await self.leaf.slow()
+
+        self.tasks.append(asyncio.create_task(work()))
+
+    async def at_once(self) -> None:
+        with rpcfw.detached():
+            self.tasks.append(asyncio.create_task(self.leaf.slow()))
+        await asyncio.sleep(1)
+        assert rpcfw.current_call().method.name == "at_once"
+
+
+@pytest.mark.parametrize("method", ["later", "at_once"])
+def test_work_that_a_handler_leaves_running_is_free_of_its_deadline(method: str) -> None:
+    @virtual_time
+    async def scenario() -> None:
+        place = Place("mem")
+        leaf = place.connect(await place.serve(Leaf()), timeout_s=None).stub(Leaf)
+        leaving = Leaving(leaf)
+        stub = place.connect(await place.serve(leaving), timeout_s=2).stub(Leaving)
+        await getattr(stub, method)()
+        assert await leaving.tasks[0] == math.inf
+        await place.close()
+
+    scenario()
+
+
+@virtual_time
+async def test_code_that_is_detached_serves_no_call() -> None:
+    @rpcfw.service
+    class Looking:
+        async def look(self) -> str:
+            with rpcfw.detached(), pytest.raises(LookupError):
+                rpcfw.current_call()
+            return rpcfw.current_call().method.name
+
+    place = Place("mem")
+    assert await place.connect(await place.serve(Looking())).stub(Looking).look() == "look"
+    await place.close()

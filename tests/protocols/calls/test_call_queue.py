@@ -1,0 +1,204 @@
+"""More calls than a connection takes: they wait for their turn, in order, in time, and not without end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import Any
+
+import pytest
+
+import rpcfw
+from rpcfw import Code, ConnectionLimits, ConnectionOptions, RpcError
+from tests.protocols.calls.place import Place, connection_of, limits, until
+from tests.protocols.calls.virtual import now, virtual_time
+
+STREAMS = 8
+SMALL = limits(connection=ConnectionLimits(max_streams=STREAMS))
+
+
+@rpcfw.service
+class Desk:
+    """Takes a second for each call."""
+
+    def __init__(self) -> None:
+        self.begun: list[int] = []
+
+    async def ask(self, number: int) -> str:
+        self.begun.append(number)
+        try:
+            await asyncio.sleep(1)
+        except asyncio.CancelledError:
+            await asyncio.sleep(0.1)  # to tidy up
+            raise
+        return rpcfw.current_call().peer
+
+    @rpcfw.method(oneway=True)
+    async def leave(self, number: int) -> None:
+        self.begun.append(number)
+        await asyncio.sleep(1)
+
+
+@virtual_time
+async def test_calls_beyond_max_streams_wait_for_their_turn_in_order() -> None:
+    place, desk = Place("mem"), Desk()
+    server = await place.serve(desk, limits=SMALL)
+    stub = place.connect(server, middleware=[], timeout_s=None).stub(Desk)
+    await asyncio.gather(*(stub.ask(number) for number in range(10 * STREAMS)))
+    assert desk.begun == list(range(10 * STREAMS))
+    assert server._dispatcher.refused == 0
+    assert 10 <= now() < 10.5
+    await place.close()
+
+
+@virtual_time
+async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None:
+    place, desk = Place("mem"), Desk()
+    stub = place.connect(await place.serve(desk, limits=SMALL), timeout_s=1.5).stub(Desk)
+    outcomes = await asyncio.gather(*(stub.ask(n) for n in range(2 * STREAMS + 1)), return_exceptions=True)
+    late = [outcome for outcome in outcomes if isinstance(outcome, RpcError)]
+    assert [error.code for error in late] == [Code.DEADLINE_EXCEEDED] * (STREAMS + 1)
+    waited = late[-1]
+    assert waited.executed is False
+    assert "8 calls are in progress" in waited.message
+    assert "max_streams" in waited.message
+    assert "pool_size" in waited.message
+    assert desk.begun == list(range(2 * STREAMS))
+    await place.close()
+
+
+@virtual_time
+async def test_calls_that_are_given_up_leave_the_queue_to_the_others() -> None:
+    place, desk = Place("mem"), Desk()
+    client = place.connect(await place.serve(desk, limits=SMALL))
+    stub = client.stub(Desk)
+    calls = [asyncio.create_task(stub.ask(number)) for number in range(3 * STREAMS)]
+    await until(lambda: len(desk.begun) == STREAMS)
+    for call in calls[STREAMS : 2 * STREAMS]:
+        call.cancel()
+    await asyncio.sleep(0)
+    assert len(connection_of(client)._queue) == STREAMS
+    await asyncio.wait(calls)
+    assert desk.begun == [*range(STREAMS), *range(2 * STREAMS, 3 * STREAMS)]
+    assert now() < 2.5
+    await place.close()
+
+
+@virtual_time
+async def test_the_turn_of_a_call_that_is_given_up_in_progress_is_free_at_once() -> None:
+    place, desk = Place("mem"), Desk()
+    server = await place.serve(desk, limits=SMALL)
+    stub = place.connect(server, middleware=[]).stub(Desk)
+    calls = [asyncio.create_task(stub.ask(number)) for number in range(3 * STREAMS)]
+    await until(lambda: len(desk.begun) == STREAMS)
+    for call in calls[:STREAMS]:
+        call.cancel()
+    await asyncio.wait(calls)
+    assert [call.exception() for call in calls[STREAMS:]] == [None] * (2 * STREAMS)
+    assert server._dispatcher.refused == 0
+    await place.close()
+
+
+@virtual_time
+async def test_one_way_calls_that_run_take_no_turn_of_others() -> None:
+    place, desk = Place("mem"), Desk()
+    server = await place.serve(desk, limits=SMALL)
+    stub = place.connect(server, middleware=[]).stub(Desk)
+    for number in range(2 * STREAMS):  # as many run as other calls may, and no more
+        await stub.leave(number)
+    await asyncio.gather(*(stub.ask(number) for number in range(STREAMS)))
+    assert desk.begun == [*range(STREAMS), *range(STREAMS)]
+    await place.close()
+
+
+@virtual_time
+async def test_a_turn_that_is_not_used_goes_to_the_next() -> None:
+    place, desk = Place("mem"), Desk()
+    stub: Any = place.connect(await place.serve(desk, limits=SMALL)).stub(Desk)
+    first = [asyncio.create_task(stub.ask(number)) for number in range(STREAMS)]
+    await until(lambda: len(desk.begun) == STREAMS)
+    unsendable = [asyncio.create_task(stub.ask(object())) for _ in range(2 * STREAMS)]
+    last = asyncio.create_task(stub.ask(99))
+    await asyncio.wait([*first, *unsendable, last])
+    assert all(isinstance(call.exception(), RpcError) for call in unsendable)
+    assert last.result()
+    await place.close()
+
+
+@virtual_time
+async def test_the_queue_has_an_end() -> None:
+    place, desk = Place("mem"), Desk()
+    options = ConnectionOptions(max_waiting=2)
+    stub = place.connect(await place.serve(desk, limits=SMALL), options=options).stub(Desk)
+    await stub.ask(0)
+    outcomes = await asyncio.gather(*(stub.ask(n) for n in range(STREAMS + 5)), return_exceptions=True)
+    refused = [outcome for outcome in outcomes if isinstance(outcome, RpcError)]
+    assert [error.code for error in refused] == [Code.RESOURCE_EXHAUSTED] * 3
+    assert "max_streams" in refused[0].message
+    await place.close()
+
+
+@virtual_time
+async def test_calls_that_wait_go_elsewhere_when_the_connection_is_replaced() -> None:
+    place, desk = Place("mem"), Desk()
+    server = await place.serve(desk, limits=SMALL)
+    stub = place.connect(server, middleware=[]).stub(Desk)
+    calls = [asyncio.create_task(stub.ask(number)) for number in range(2 * STREAMS)]
+    await until(lambda: len(desk.begun) == STREAMS)
+    for connection in list(server._connections):
+        connection.send_away("time to go")
+    await asyncio.wait(calls)
+    assert [call.exception() for call in calls] == [None] * len(calls)
+    assert sorted(desk.begun) == list(range(2 * STREAMS))
+    await place.close()
+
+
+@virtual_time
+async def test_calls_that_wait_outlast_any_number_of_connections() -> None:
+    place, desk = Place("mem"), Desk()
+    options = ConnectionOptions(max_age_s=1.5)
+    server = await place.serve(desk, limits=SMALL)
+    stub = place.connect(server, middleware=[], timeout_s=None, options=options).stub(Desk)
+    await asyncio.gather(*(stub.ask(number) for number in range(10 * STREAMS)))
+    assert sorted(desk.begun) == list(range(10 * STREAMS))
+    await place.close()
+
+
+# ---------------------------------------------------------------------------------------------- pools
+
+
+@rpcfw.service
+class Ends:
+    """Tells over which connection it was called."""
+
+    async def which(self) -> int:
+        exchange: Any = rpcfw.current_call().server_context
+        return id(exchange.connection)
+
+
+@pytest.mark.parametrize("calls_before", [0, 3])
+async def test_a_burst_is_spread_evenly_over_the_pool(
+    place: Place, calls_before: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "rpcfw._protocols.native.client.channel._SPREAD_S", 60.0
+    )  # however slow the handshakes are
+    server = await place.serve(Ends())
+    client = place.connect(server, options=ConnectionOptions(pool_size=4))
+    for _ in range(calls_before):
+        await client.stub(Ends).which()
+    shares = Counter(await asyncio.gather(*(client.stub(Ends).which() for _ in range(40)))).values()
+    assert len(shares) == 4
+    assert max(shares) - min(shares) <= 2
+
+
+@virtual_time
+async def test_a_full_connection_of_a_pool_is_passed_over() -> None:
+    place, desk = Place("mem"), Desk()
+    server = await place.serve(desk, limits=SMALL)
+    stub = place.connect(server, options=ConnectionOptions(pool_size=2)).stub(Desk)
+    await asyncio.gather(stub.ask(0), stub.ask(1))
+    began = now()
+    await asyncio.gather(*(stub.ask(number) for number in range(2 * STREAMS)))
+    assert now() - began < 1.5
+    await place.close()

@@ -1,0 +1,54 @@
+"""How a client is made wrongly, and what it says then."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import rpcfw
+from rpcfw.errors import InterfaceError
+from tests.protocols.calls.contract import Service
+from tests.protocols.calls.place import Place
+
+
+def test_endpoints_given_as_a_list_and_stubs_of_instances_are_told_how_to_be_given() -> None:
+    with pytest.raises(ValueError, match="give each URL as an argument of its own"):
+        rpcfw.connect(["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"])  # type: ignore[arg-type]  # on purpose
+    client = rpcfw.connect("tcp://127.0.0.1:1")
+    with pytest.raises(InterfaceError, match=r"say stub\(Service\), without parentheses"):
+        client.stub(Service())  # type: ignore[arg-type]  # on purpose
+
+
+@rpcfw.service("tests.Users")
+class Users:
+    async def get(self, user_id: int) -> int:
+        return user_id
+
+
+async def test_a_forgotten_await_is_told_with_the_name_of_the_method() -> None:
+    place = Place("mem")
+    client = place.connect(await place.serve(Users()))
+    users = client.stub(Users)
+    for _ in range(3):  # before there is a connection, and on it
+        with pytest.warns(RuntimeWarning, match=r"coroutine 'tests\.Users\.get' was never awaited"):
+            users.get(1)  # type: ignore[unused-coroutine]  # on purpose
+        assert await users.get(2) == 2
+    await place.close()
+
+
+async def test_in_debug_mode_every_call_has_the_name_of_its_method() -> None:
+    place = Place("mem")
+    users = place.connect(await place.serve(Users())).stub(Users)
+    loop = asyncio.get_running_loop()
+    was = loop.get_debug()
+    loop.set_debug(True)
+    try:
+        for number in range(200):
+            call: Any = users.get(number)
+            assert call.__qualname__ == "tests.Users.get"
+            assert await call == number
+    finally:
+        loop.set_debug(was)
+    await place.close()

@@ -1,0 +1,152 @@
+"""A stub knows whether it is called on its client's loop, without asking the system each time."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import rpcfw
+from rpcfw import Code, RpcError
+from rpcfw._core.speedups import choice
+from rpcfw.testing import Simulation, simulate
+from tests.protocols.calls.contract import Contract, Service
+from tests.protocols.calls.place import Place
+
+ROOT = Path(__file__).parents[3]
+NAMED = 100
+"""So many calls of a stub ask for the loop."""
+pytestmark = pytest.mark.both_loops
+
+
+@pytest.fixture(autouse=True)
+def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on Python 3.11, with any; the compiled core is compiled for one."""
+    if choice.calls is None:
+        monkeypatch.setattr("rpcfw._client.stub.ASKS_SYSTEM", True)
+
+
+async def used(here: Place) -> Contract:
+    """A stub that has been called often."""
+    stub = here.connect(await here.serve(Service())).stub(Contract)
+    for _ in range(NAMED):
+        await stub.nothing()
+    return stub
+
+
+def in_thread(run: Callable[[], object]) -> BaseException | None:
+    """What a thread raises."""
+    caught: list[BaseException] = []
+
+    def catch() -> None:
+        try:
+            run()
+        except BaseException as error:
+            caught.append(error)
+
+    thread = threading.Thread(target=catch)
+    thread.start()
+    thread.join()
+    return caught[0] if caught else None
+
+
+async def test_calls_do_not_ask_for_the_loop(here: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    stub = await used(here)
+
+    def ask() -> None:
+        raise AssertionError("a call asked")
+
+    monkeypatch.setattr("rpcfw._client.stub.get_running_loop", ask)
+    monkeypatch.setattr("rpcfw._client.client.asyncio.get_running_loop", ask)
+    calls = [stub.nothing() for _ in range(3)]
+    monkeypatch.undo()
+    await asyncio.gather(*calls)
+
+
+async def test_a_thread_is_refused_while_the_loop_runs(here: Place) -> None:
+    stub = await used(here)
+
+    async def call() -> None:
+        await stub.nothing()
+
+    error = in_thread(lambda: asyncio.run(call()))
+    assert isinstance(error, RpcError)
+    assert (error.code, error.executed) == (Code.FAILED_PRECONDITION, False)
+    assert isinstance(in_thread(stub.nothing), RuntimeError), "there is no loop at all"
+    await stub.nothing()
+
+
+def test_loops_of_one_thread_are_told_apart_and_one_that_stands_still_runs_nothing() -> None:
+    first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
+
+    async def begin() -> tuple[Contract, Place]:
+        place = Place("mem")
+        return await used(place), place
+
+    async def call(stub: Contract) -> None:
+        await stub.nothing()
+
+    stub, place = first.run_until_complete(begin())
+    try:
+        with pytest.raises(RpcError, match="another event loop"):
+            second.run_until_complete(call(stub))
+        with pytest.raises(RuntimeError, match="no running event loop"):
+            _ = stub.nothing()
+        first.run_until_complete(call(stub))
+        assert in_thread(lambda: first.run_until_complete(call(stub))) is None, (
+            "a loop may move to another thread"
+        )
+        first.run_until_complete(call(stub))
+    finally:
+        first.run_until_complete(place.close())
+        first.close()
+        second.close()
+
+
+FORKED = """
+import asyncio, os
+import rpcfw, rpcfw._client.stub
+from tests.protocols.calls.contract import Contract, Service
+
+rpcfw._client.stub.ASKS_SYSTEM |= rpcfw._core.speedups.choice.calls is None
+
+async def main():
+    async with rpcfw.serve(Service()) as server, rpcfw.connect(server.endpoint) as client:
+        stub = client.stub(Contract)
+        for _ in range(200):
+            await stub.nothing()
+        if os.fork() == 0:
+            try:
+                stub.nothing()
+            except RuntimeError as error:
+                print(error, flush=True)
+            os._exit(0)
+        os.wait()
+        await stub.nothing()
+
+asyncio.run(main())
+"""
+
+
+async def test_a_process_that_was_forked_by_a_handler_has_no_loop() -> None:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-W", "ignore", "-c", FORKED, cwd=ROOT, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await process.communicate()
+    assert output.decode().split() == ["no", "running", "event", "loop"]
+
+
+def test_what_a_simulation_runs_in_place_of_a_thread_has_no_loop() -> None:
+    async def scenario(simulation: Simulation) -> None:
+        async with rpcfw.serve(Service()) as server, rpcfw.connect(server.endpoint) as client:
+            stub = client.stub(Contract)
+            for _ in range(NAMED):
+                await stub.nothing()
+            with pytest.raises(RuntimeError, match="no running event loop"):
+                await asyncio.to_thread(stub.nothing)
+
+    simulate(scenario)

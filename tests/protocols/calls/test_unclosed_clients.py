@@ -1,0 +1,82 @@
+"""Clients that are dropped without being closed: a warning says so, and their connections end with their last call."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from typing import Any
+
+import pytest
+
+import rpcfw
+from rpcfw import ClusterOptions
+from tests.protocols.calls.place import Place
+from tests.protocols.calls.virtual import virtual_time
+
+
+@rpcfw.service
+class Slow:
+    """Takes ten seconds."""
+
+    async def wait(self) -> int:
+        await asyncio.sleep(10)
+        return 7
+
+    async def quick(self) -> int:
+        return 7
+
+
+@pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
+def test_a_client_that_is_dropped_warns_and_lets_go_of_its_connections(
+    cluster: ClusterOptions | None,
+) -> None:
+    @virtual_time
+    async def scenario() -> None:
+        place = Place("mem")
+        server = await place.serve(Slow())
+        clients = [rpcfw.connect(server.endpoint, transports=place.transports, cluster=cluster)]
+        assert await clients[0].stub(Slow).quick() == 7
+        assert server.connections == 1
+        with pytest.warns(ResourceWarning, match=r"unclosed <Client of mem://0>: use it as `async with`"):
+            clients.clear()
+        await asyncio.sleep(5)
+        assert server.connections == 0
+        await place.close()
+
+    scenario()
+
+
+@pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
+def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOptions | None) -> None:
+    @virtual_time
+    async def scenario() -> None:
+        place = Place("mem")
+        server = await place.serve(Slow())
+
+        def call() -> Any:
+            client = rpcfw.connect(
+                server.endpoint, timeout_s=None, transports=place.transports, cluster=cluster
+            )
+            return client.stub(Slow).wait()
+
+        with pytest.warns(ResourceWarning):
+            calls = [call(), call()]
+        assert await asyncio.gather(*calls) == [7, 7]
+        await asyncio.sleep(10)
+        assert server.connections == 0
+        await place.close()
+
+    scenario()
+
+
+@virtual_time
+@pytest.mark.usefixtures("small_heap")
+async def test_a_client_that_is_closed_or_was_not_used_is_dropped_without_a_word() -> None:
+    place = Place("mem")
+    server = await place.serve(Slow())
+    clients: list[Any] = [rpcfw.connect(server.endpoint, transports=place.transports) for _ in range(2)]
+    await clients[0].stub(Slow).quick()
+    await clients[0].close()
+    clients.clear()
+    gc.collect()
+    await place.close()
