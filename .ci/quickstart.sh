@@ -2,7 +2,7 @@
 # Follows docs/quickstart.md in an empty folder with a built wheel: the page's files have to print what the page says, and
 # it may take at most 60 s from `pip install` to the first reply.
 #
-#   .ci/quickstart.sh dist/rpcfw-0.1.0-py3-none-any.whl
+#   .ci/quickstart.sh dist/rpcfw-0.3.0.dev0-py3-none-any.whl
 #
 # In the page, a line `<!-- file: app.py -->` before a fenced block names it as that file, and `<!-- output: call -->`
 # or `<!-- output: client.py -->` as what is printed.

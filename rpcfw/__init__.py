@@ -9,6 +9,7 @@ Serve an implementation with `serve` or ``rpcfw run``; call it through `connect`
 
 from typing import TYPE_CHECKING, Any
 
+from rpcfw import _aliases
 from rpcfw._client.client import Client, connect
 from rpcfw._client.cluster.events import ClusterEvent, Event, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
@@ -31,6 +32,7 @@ from rpcfw._core.interface import (
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
 from rpcfw._core.principal import Principal
+from rpcfw._core.reflection import Reflection
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Settings
@@ -47,7 +49,7 @@ if TYPE_CHECKING:
     from rpcfw import naming as naming
     from rpcfw.naming import lookup as lookup
 
-__version__ = "0.1.0"
+__version__ = "0.3.0.dev0"
 
 __all__ = [
     "BlockingClient",
@@ -79,6 +81,7 @@ __all__ = [
     "Parameter",
     "Principal",
     "Redirect",
+    "Reflection",
     "RefusedRequest",
     "Registration",
     "Registry",
@@ -115,12 +118,14 @@ __all__ = [
     "with_options",
 ]
 
+_aliases.install()
+
 
 def __getattr__(name: str) -> Any:
-    """What few programs need is imported when it is asked for."""
+    """Import `naming` and the module paths of earlier releases on first use."""
     if name in ("naming", "lookup"):
         from importlib import import_module
 
         naming = import_module("rpcfw.naming")
         return naming if name == "naming" else naming.lookup
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _aliases.submodule_getter(__name__)(name)

@@ -5,6 +5,9 @@ waiting takes no time. `History` and the checkers tell whether the results that 
 of rpcfw imports this package.
 """
 
+from typing import TYPE_CHECKING
+
+from rpcfw._aliases import submodule_getter
 from rpcfw.testing._checkers.history import History, Operation
 from rpcfw.testing._checkers.linearizability import check_kv, check_linearizable
 from rpcfw.testing._checkers.list_append import check_list_append
@@ -57,3 +60,6 @@ __all__ = [
     "simulate",
     "unguarded",
 ]
+
+if not TYPE_CHECKING:
+    __getattr__ = submodule_getter(__name__)

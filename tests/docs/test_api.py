@@ -14,7 +14,7 @@ from tests.docs.pages import pages
 from tests.docs.test_facts import exported, table
 
 _CODE = re.compile(r"`(\w+)`")
-_IMPORT = re.compile(r"(?m)^ *from (rpcfw(?:_raft)?(?:\.\w+)*) import (?:\(([^)]*)\)|(.*))")
+_IMPORT = re.compile(r"(?m)^ *from (rpcfw(?:\.\w+)*) import (?:\(([^)]*)\)|(.*))")
 
 API: defaultdict[str, list[str]] = defaultdict(list)
 for package, names, _ in table("docs/api.md", "from"):

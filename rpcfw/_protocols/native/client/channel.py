@@ -20,7 +20,6 @@ from rpcfw._protocols.native.client.attempts import Abandoned, Unsent, deadline_
 from rpcfw._protocols.native.client.call_path import make_call
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.client.connector import Connector, Shared
-from rpcfw._protocols.native.client.options import ConnectionOptions  # noqa: F401  # for programs that import it from here
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
 

@@ -1,0 +1,162 @@
+"""Keeps the module paths of earlier releases importable.
+
+`install` adds a finder to `sys.meta_path`, after the standard ones, so it only sees imports that would otherwise fail.
+Nothing is imported until a program asks for an old path.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+MODULES: Final = {
+    "rpcfw.breaker.adaptive": "rpcfw.breaker.adaptive_throttle",
+    "rpcfw.call": "rpcfw._core.call",
+    "rpcfw.call_route": "rpcfw._core.call_route",
+    "rpcfw.cli": "rpcfw._cli",
+    "rpcfw.cli.call": "rpcfw._cli.call.command",
+    "rpcfw.client": "rpcfw._client.client",
+    "rpcfw.cluster": "rpcfw._client.cluster",
+    "rpcfw.codec": "rpcfw._core.codec",
+    "rpcfw.connection": "rpcfw._protocols.native",
+    "rpcfw.connection.channel": "rpcfw._protocols.native.client.channel",
+    "rpcfw.connection.options": "rpcfw._protocols.native.client.options",
+    "rpcfw.connection.server_limits": "rpcfw._protocols.native.server.limits",
+    "rpcfw.detector.misses": "rpcfw.detector.heartbeat_timeout",
+    "rpcfw.dispatcher": "rpcfw._protocols.dispatcher",
+    "rpcfw.endpoint": "rpcfw._core.endpoint",
+    "rpcfw.interface": "rpcfw._core.interface",
+    "rpcfw.membership": "rpcfw._server.registration",
+    "rpcfw.metadata": "rpcfw._core.metadata",
+    "rpcfw.middleware.dedupe": "rpcfw.middleware.idempotency.store",
+    "rpcfw.middleware.dedupe_keys": "rpcfw.middleware.idempotency.keys",
+    "rpcfw.middleware.shed": "rpcfw.middleware.load_shedding",
+    "rpcfw.observer": "rpcfw._core.observers.observer",
+    "rpcfw.offload": "rpcfw._server.offload",
+    "rpcfw.principal": "rpcfw._core.principal",
+    "rpcfw.reflection": "rpcfw._core.reflection",
+    "rpcfw.server": "rpcfw._server.server",
+    "rpcfw.service_registration": "rpcfw._server.registration",
+    "rpcfw.skeleton": "rpcfw._server.skeleton",
+    "rpcfw.stub": "rpcfw._client.stub",
+    "rpcfw.testing.clock": "rpcfw.testing._loop.clock",
+    "rpcfw.testing.conditions": "rpcfw.testing._network.conditions",
+    "rpcfw.testing.disk": "rpcfw.testing._disk.disk",
+    "rpcfw.testing.disk_conditions": "rpcfw.testing._disk.conditions",
+    "rpcfw.testing.fake_registry": "rpcfw.testing._registry.fake",
+    "rpcfw.testing.guard": "rpcfw.testing._loop.guard",
+    "rpcfw.testing.history": "rpcfw.testing._checkers.history",
+    "rpcfw.testing.host": "rpcfw.testing._host",
+    "rpcfw.testing.linearizability": "rpcfw.testing._checkers.linearizability",
+    "rpcfw.testing.list_append": "rpcfw.testing._checkers.list_append",
+    "rpcfw.testing.loop": "rpcfw.testing._loop.loop",
+    "rpcfw.testing.nemesis": "rpcfw.testing._faults.nemesis",
+    "rpcfw.testing.network": "rpcfw.testing._network.network",
+    "rpcfw.testing.ordering": "rpcfw.testing._checkers.ordering",
+    "rpcfw.testing.refusals": "rpcfw.testing._loop.refusals",
+    "rpcfw.testing.register": "rpcfw.testing._checkers.register",
+    "rpcfw.testing.registry_expectations": "rpcfw.testing._registry.expectations",
+    "rpcfw.testing.registry_failures": "rpcfw.testing._registry.failures",
+    "rpcfw.testing.registry_places": "rpcfw.testing._registry.places",
+    "rpcfw.testing.schedule": "rpcfw.testing._faults.schedule",
+    "rpcfw.testing.shrinking": "rpcfw.testing._faults.shrinking",
+    "rpcfw.testing.simulation": "rpcfw.testing._simulation",
+    "rpcfw.testing.sqlite_vfs": "rpcfw.testing._disk.sqlite_vfs",
+    "rpcfw.testing.storage": "rpcfw.testing._disk.storage",
+    "rpcfw.testing.trace": "rpcfw.testing._loop.trace",
+    "rpcfw.testing.virtual": "rpcfw.testing._loop.virtual",
+    "rpcfw.testing.virtual_clock": "rpcfw.testing._loop.virtual_clock",
+    "rpcfw.wire": "rpcfw._protocols.native.wire",
+    "rpcfw_raft": "rpcfw.raft",
+}
+"""The current path of each old module. The entry of a package also covers submodules that kept their names."""
+
+NAMES: Final = {
+    "rpcfw.connection": {
+        "ClientConnection": "rpcfw._protocols.native.client.connection:ClientConnection",
+        "Entry": "rpcfw._protocols.dispatcher:ServedMethod",
+        "Load": "rpcfw._protocols.dispatcher:Dispatcher",
+        "ServerConnection": "rpcfw._protocols.native.server.connection:ServerConnection",
+        "Table": "rpcfw._protocols.native.server.exchange:MethodTable",
+    },
+    "rpcfw.connection.channel": {"ConnectionOptions": "rpcfw:ConnectionOptions"},
+    "rpcfw.membership": {"Served": "rpcfw._server.registration:ListeningServer"},
+    "rpcfw.middleware.dedupe": {
+        "Dedupe": "rpcfw.middleware:Dedupe",
+        "KEY": "rpcfw._core.idempotency_keys:KEY",
+        "MEMORY": "rpcfw._core.idempotency_keys:MEMORY",
+        "Outcome": "rpcfw.middleware.idempotency.outcome:Outcome",
+        "SPAN": "rpcfw._core.idempotency_keys:SPAN",
+        "unknown": "rpcfw.middleware.idempotency.outcome:unknown",
+    },
+}
+"""Names that an old module exported and its current module does not, as ``module:attribute``."""
+
+
+def install() -> None:
+    """Make the old module paths importable."""
+    sys.meta_path.append(_AliasImporter())
+
+
+def submodule_getter(package: str) -> Callable[[str], Any]:
+    """Return a `__getattr__` for a package, so that ``rpcfw.server`` works after only ``import rpcfw``."""
+
+    def get(name: str) -> ModuleType:
+        if not name.startswith("_") and _current_path(f"{package}.{name}") is not None:
+            return importlib.import_module(f"{package}.{name}")
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return get
+
+
+def _current_path(old: str) -> str | None:
+    """Return the current path of an old module, or None if it has no alias."""
+    if old in MODULES:
+        return MODULES[old]
+    package, _, name = old.rpartition(".")
+    parent = _current_path(package) if package else None
+    if parent is None or not hasattr(importlib.import_module(parent), "__path__"):
+        return None
+    return f"{parent}.{name}" if importlib.util.find_spec(f"{parent}.{name}") else None
+
+
+class _AliasImporter:
+    """The finder and loader of old module paths."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        current = _current_path(name)
+        loader: Any = self  # importing `importlib.abc.Loader` would slow down `import rpcfw`
+        return None if current is None else ModuleSpec(name, loader, loader_state=current)
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        current = importlib.import_module(module.__spec__.loader_state)
+        moved = NAMES.get(module.__name__, {})
+        if not moved and not hasattr(current, "__path__"):
+            # Use the same object, so that `mock.patch` works through either path.
+            sys.modules[module.__name__] = current
+            return
+        # A package needs an object of its own, because the import system sets its submodules as attributes.
+        exported = getattr(current, "__all__", [name for name in vars(current) if not name.startswith("_")])
+        submodule = submodule_getter(module.__name__)
+        is_package = hasattr(current, "__path__")
+
+        def get(name: str) -> Any:
+            if name in moved:
+                path, _, attribute = moved[name].partition(":")
+                return getattr(importlib.import_module(path), attribute)
+            if is_package and isinstance(getattr(current, name, current), ModuleType):
+                return submodule(name)
+            return getattr(current, name)
+
+        vars(module).update(__doc__=current.__doc__, __all__=[*exported, *moved], __getattr__=get)
+        if is_package:
+            module.__path__ = []

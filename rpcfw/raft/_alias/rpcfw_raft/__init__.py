@@ -1,0 +1,30 @@
+"""The name that `rpcfw.raft` had in rpcfw 0.2. Its submodules are aliases too; see `rpcfw._aliases`."""
+
+from rpcfw._aliases import submodule_getter
+from rpcfw.raft import (
+    JournalDamaged,
+    Member,
+    MemberOptions,
+    Peer,
+    Sessions,
+    StateMachine,
+    Status,
+    UnknownCommand,
+    restore,
+    salvage,
+)
+
+__all__ = [
+    "JournalDamaged",
+    "Member",
+    "MemberOptions",
+    "Peer",
+    "Sessions",
+    "StateMachine",
+    "Status",
+    "UnknownCommand",
+    "restore",
+    "salvage",
+]
+
+__getattr__ = submodule_getter(__name__)
