@@ -29,13 +29,13 @@ from rpcfw._core.interface import (
     service,
     spec_of,
 )
+from rpcfw._core.limits import ConnectionLimits, Settings
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
 from rpcfw._core.principal import Principal
 from rpcfw._core.reflection import Reflection
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Settings
 from rpcfw._server.offload import in_process, in_thread
 from rpcfw._server.registration import Membership, ServiceRegistration, register
 from rpcfw._server.server import Limits, Server, serve

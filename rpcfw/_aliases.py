@@ -94,6 +94,7 @@ NAMES: Final = {
         "SPAN": "rpcfw._core.idempotency_keys:SPAN",
         "unknown": "rpcfw.middleware.idempotency.outcome:unknown",
     },
+    "rpcfw.wire.handshake": {"Settings": "rpcfw:Settings"},
 }
 """Names that an old module exported and its current module does not, as ``module:attribute``."""
 

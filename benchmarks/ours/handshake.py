@@ -7,8 +7,9 @@ from typing import Any
 
 import msgpack
 
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire.frames import END, HEADER, HEADER_BYTES, HELLO, REPLY, REQUEST, frame
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 
 
 class FirstCall(asyncio.Protocol):

@@ -24,7 +24,7 @@ from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, s
 from rpcfw._core.metadata import MetadataChanges, add_metadata
 from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
 from rpcfw._core.speedups import choice, plain
-from rpcfw._core.speedups.state import state_of
+from rpcfw._core.speedups.plain import state_of
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 T = TypeVar("T")

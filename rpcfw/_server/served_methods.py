@@ -10,10 +10,11 @@ from typing import Any
 
 from rpcfw._core.call import Middleware
 from rpcfw._core.interface import ServiceSpec, implemented_spec, spec_of, specs_of
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.native.server.exchange import MethodTable
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello, MethodEntry
+from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.offload import Executors
 from rpcfw._server.skeleton import handlers_of
 from rpcfw.errors import InterfaceError

@@ -10,7 +10,7 @@ import math
 from typing import Any
 
 from rpcfw._core.speedups import NodeLoad, plain
-from rpcfw._core.speedups.state import state_of
+from rpcfw._core.speedups.plain import state_of
 
 DECAY_S = 1.0
 _exp = math.exp

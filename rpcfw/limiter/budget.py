@@ -11,7 +11,7 @@ import math
 from typing import Any
 
 from rpcfw._core.speedups import UntoldCalls, plain
-from rpcfw._core.speedups.state import state_of
+from rpcfw._core.speedups.plain import state_of
 
 _PARTS = 10
 """Calls are counted for each tenth of the window, so that old ones are forgotten a tenth at a time."""

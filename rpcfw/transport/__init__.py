@@ -15,9 +15,9 @@ from rpcfw.transport.datagram import (
 )
 from rpcfw.transport.descriptors import descriptor_limit as descriptor_limit
 from rpcfw.transport.descriptors import is_among_last as is_among_last
+from rpcfw.transport.descriptors import is_hung_up as is_hung_up
 from rpcfw.transport.failure import broken as broken
 from rpcfw.transport.failure import unlistenable, unreachable
-from rpcfw.transport.hangup import is_hung_up as is_hung_up
 from rpcfw.transport.link import Link, Listener, Receiver, ReceiverFactory, Transport
 from rpcfw.transport.memory import MemoryTransport
 from rpcfw.transport.tcp import TcpTransport

@@ -31,6 +31,7 @@ from rpcfw._client.stub import make_stub
 from rpcfw._core import speedups as core
 from rpcfw._core.call import Call
 from rpcfw._core.interface import spec_of
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.observers.observer import Observer, Side
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.wire.frames import (
@@ -44,7 +45,6 @@ from rpcfw._protocols.native.wire.frames import (
     split_metadata,
     with_metadata,
 )
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from rpcfw.errors import Code
 from rpcfw.telemetry.calls import CallMetrics
 from tests.fuzz.frames import MEMORY_LIMIT_MB, Caller, Findings, Fuzzer, recorded, watching

@@ -33,11 +33,11 @@ import rpcfw
 from rpcfw._client.stub import make_stub
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.datagram import DatagramServer
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.wire.frames import REFUSED
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from tests.fuzz.mutation import LARGE_BYTES, Conversation, Mutator
 from tests.fuzz.services import CALLS, EXPECTED, Streams, Unary
 from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve

@@ -14,8 +14,9 @@ import trustme
 
 import rpcfw
 from rpcfw import Code, RpcError, TlsConfig
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire.frames import GOAWAY
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.transport import TlsTransport
 from tests.protocols.calls.contract import Contract, Service, Step
 from tests.protocols.calls.place import Place, connection_of, limits

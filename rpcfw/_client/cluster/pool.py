@@ -15,9 +15,9 @@ from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.priority import in_charge
-from rpcfw._client.cluster.wait import Wait
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.call_route import CallRoute, Outcomes
+from rpcfw._core.runtime.deadlines import LATE_S
 from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
 from rpcfw.balancer import ClockAware
 from rpcfw.errors import RpcError
@@ -153,3 +153,28 @@ class Pool(KnownNodes):
             return unavailable(f"{route.pinned} is none of the nodes that this client knows: {known}", {})
         message = f"{route.pinned}, the only node that may take this call, cannot be reached"
         return unavailable(message, {})
+
+
+class Wait:
+    """How long one call waits. The time is granted again, once, where this process did not run during it.
+
+    Attributes:
+        ends_at: when it is over.
+    """
+
+    __slots__ = ("_again", "_deadline", "_loop", "_wait_s", "ends_at")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, wait_s: float, deadline: float) -> None:
+        self._loop = loop
+        self._wait_s = wait_s
+        self._deadline = deadline
+        self._again = True
+        self.ends_at = min(deadline, loop.time() + wait_s)
+
+    def is_over(self) -> bool:
+        """Whether the time has passed."""
+        now = self._loop.time()
+        if self._again and now - self.ends_at > LATE_S:
+            self._again = False
+            self.ends_at = min(self._deadline, now + self._wait_s)
+        return now >= self.ends_at

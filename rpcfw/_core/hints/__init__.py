@@ -1,8 +1,15 @@
 """Resolves annotations to types, for interfaces, codecs and generated code."""
 
 from rpcfw._core.hints.aliases import aliased, is_alias
-from rpcfw._core.hints.annotations import class_hints, function_hints, namespace_of
-from rpcfw._core.hints.containers import ARRAYS, MAPS, QUALIFIERS, SETS
+from rpcfw._core.hints.annotations import (
+    ARRAYS,
+    MAPS,
+    QUALIFIERS,
+    SETS,
+    class_hints,
+    function_hints,
+    namespace_of,
+)
 from rpcfw._core.hints.deferred import import_deferred
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation
 from rpcfw._core.hints.variables import Bindings, class_bindings, parts_of, rebuilt, substitute

@@ -6,6 +6,7 @@ TYPE_CHECKING:`, and says which annotation failed. Whether a type can be sent is
 
 from __future__ import annotations
 
+import collections.abc
 import inspect
 import sys
 import typing
@@ -103,3 +104,15 @@ def _keep(cls: type, resolved: Mapping[str, Any]) -> None:
     """Replace annotations of a class by resolved ones."""
     _as_written.setdefault(cls, cls.__annotations__)
     cls.__annotations__ = {**cls.__annotations__, **resolved}
+
+
+ARRAYS: tuple[Any, ...] = (
+    list,
+    collections.abc.Sequence,
+    collections.abc.MutableSequence,
+    collections.abc.Collection,
+)
+SETS: tuple[Any, ...] = (set, frozenset, collections.abc.Set, collections.abc.MutableSet)
+MAPS: tuple[Any, ...] = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
+QUALIFIERS = frozenset({typing.Required, typing.NotRequired, getattr(typing, "ReadOnly", typing.Required)})
+"""What a TypedDict may write around the type of a field. ReadOnly came with Python 3.13."""

@@ -12,9 +12,9 @@ from rpcfw._core.interface.declare import (
 from rpcfw._core.interface.decorated import blocking_of, is_async, mark_blocking
 from rpcfw._core.interface.fit import misfit
 from rpcfw._core.interface.implementation import implemented_spec, offload_of
+from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.markers import Marker, check_handled
 from rpcfw._core.interface.schema import schema_of, service_schema
-from rpcfw._core.interface.schema_types import Schema
 from rpcfw._core.interface.spec import REQUIRED, CallKind, MethodSpec, Offload, Parameter, ServiceSpec
 from rpcfw._core.interface.versions.compatibility import Change, compare, compare_all
 

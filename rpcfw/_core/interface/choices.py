@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from typing import Any
 
-from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.kinds import Schema
 from rpcfw.errors import InterfaceError
 
 

@@ -17,10 +17,9 @@ from rpcfw._core.hints import ARRAYS, MAPS, SETS, Namespace, UnresolvedAnnotatio
 from rpcfw._core.interface.choices import describe_enum, describe_literal, with_one_literal
 from rpcfw._core.interface.constraints import constrained, constraints_in
 from rpcfw._core.interface.defaults import NotPlain, fits, plain
-from rpcfw._core.interface.kinds import KEYS, scalar_kind, without_annotations
-from rpcfw._core.interface.pydantic_types import kind_in_model, rules_in_model
+from rpcfw._core.interface.kinds import KEYS, Schema, scalar_kind, without_annotations
+from rpcfw._core.interface.libraries import kind_in_model, rules_in_model
 from rpcfw._core.interface.refusals import fix_for, full_label, label
-from rpcfw._core.interface.schema_types import Schema
 from rpcfw._core.interface.shape import Shape, UnfitMessage, shape_of
 from rpcfw._core.interface.spec import REQUIRED
 from rpcfw._core.interface.unions import settle

@@ -15,7 +15,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.kinds import Schema
 
 _MAX_FRAGMENTS: Final = 4
 """Of one class. Most classes are always reached in the same order."""

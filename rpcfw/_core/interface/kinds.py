@@ -1,4 +1,4 @@
-"""The built-in types, and the kind that each has in a schema.
+"""The types of schemas, and the kind that each built-in type has in a schema.
 
 Types that contain others are described in `describer`, enums and Literals in `choices`.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime
 import decimal
 import uuid
+from collections.abc import Mapping
 from typing import Annotated, Any, NewType, get_args, get_origin
 
 _SCALARS: dict[Any, str] = {
@@ -66,3 +67,9 @@ def without_annotations(declared: Any) -> tuple[Any, list[Any]]:
             declared = declared.__supertype__
         else:
             return declared, metadata
+
+
+Schema = Mapping[str, Any]
+"""A schema consists of dict, list, str, int, float, bool and None. That of a type has a "kind"."""
+Definitions = Mapping[str, Schema]
+"""The schemas of classes by name, to which others refer."""

@@ -1,6 +1,7 @@
-"""What msgspec and annotated_types define, for comparing with, without importing either library.
+"""Recognizes the types of msgspec, annotated_types and pydantic without importing those libraries.
 
-An object of such a class exists only in a program that has imported the library, so `sys.modules` has it.
+An object of such a type only exists in a program that has imported the library, so `sys.modules` has it. Some types are
+allowed only inside pydantic models, because pydantic serializes them.
 """
 
 from __future__ import annotations
@@ -8,7 +9,40 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from rpcfw._core.interface.refusals import TEXT_LIKE
+
 
 def if_loaded(module: str, name: str) -> Any:
     """What a module calls so. Where that is not imported, an empty tuple: nothing is it, or an instance of it."""
     return getattr(sys.modules.get(module), name, ())
+
+
+_KINDS = {
+    "EmailStr": "str",
+    "NameEmail": "str",
+    "_BaseUrl": "str",
+    "_BaseMultiHostUrl": "str",
+    "_SecretBase": "str",
+    "ByteSize": "int",
+    "AwareDatetime": "datetime",
+    "NaiveDatetime": "datetime",
+    "PastDatetime": "datetime",
+    "FutureDatetime": "datetime",
+    "PastDate": "date",
+    "FutureDate": "date",
+}
+_HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
+
+
+def kind_in_model(declared: type) -> str | None:
+    """The kind of value that a type is sent as within a model; None if it is no such type."""
+    if issubclass(declared, TEXT_LIKE):
+        return "str"
+    names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
+    return next((_KINDS[name] for name in names if name in _KINDS), None)
+
+
+def rules_in_model(declared: type) -> dict[str, Any]:
+    """The constraints that such a type implies."""
+    has_offset = _HAS_OFFSET.get(declared.__name__)
+    return {} if has_offset is None else {"tz": has_offset}

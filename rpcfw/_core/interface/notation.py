@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.kinds import Schema
 
 
 def spell(schema: Schema, definitions: Mapping[str, Schema], *, constraints: bool = False) -> str:

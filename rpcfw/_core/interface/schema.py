@@ -11,8 +11,8 @@ from typing import Any
 
 from rpcfw._core.hints import Namespace
 from rpcfw._core.interface.describer import Describer, describe_default
+from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.markers import schema_of_markers
-from rpcfw._core.interface.schema_types import Schema
 from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
 
 

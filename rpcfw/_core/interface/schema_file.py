@@ -11,8 +11,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from rpcfw._core.interface.kinds import KINDS
-from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.kinds import KINDS, Schema
 from rpcfw._core.interface.spec import CallKind
 from rpcfw._core.text.text_input import TextError, json_of, text_of
 

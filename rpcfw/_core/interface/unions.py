@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.notation import spell
-from rpcfw._core.interface.schema_types import Schema
 
 _FAMILIES = ("null", "bool", "int", "float", "text", "array", "map")
 _FAMILY_OF = {

@@ -18,7 +18,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.speedups import CallCounts, plain
-from rpcfw._core.speedups.state import state_of
+from rpcfw._core.speedups.plain import state_of
 from rpcfw.errors import Code
 
 

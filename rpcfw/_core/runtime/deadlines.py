@@ -77,3 +77,12 @@ class Deadlines:
         following = min((deadline for _, deadline in entries if deadline > now), default=math.inf)
         if following != math.inf:
             self.watch(max(following, now + len(entries) * _S_PER_ENTRY))
+
+
+def came_late(timeout: asyncio.Timeout) -> bool:
+    """Return whether a timeout expired late because this process was paused.
+
+    The awaited data may have arrived unread, so a late timeout says nothing about the peer.
+    """
+    when = timeout.when()
+    return when is not None and asyncio.get_running_loop().time() - when > LATE_S

@@ -6,9 +6,11 @@ Each class is the base of one that knows the rest: `Splitter` of `FrameReader`, 
 
 from __future__ import annotations
 
+import functools
 import struct
 from collections.abc import Callable
 from contextvars import ContextVar
+from types import MemberDescriptorType
 from typing import Any, Final, Protocol
 
 # of the frames, which rpcfw/_protocols/native/wire/frames.py describes
@@ -407,3 +409,16 @@ class Caller:
     def begin(self, call: Any, now: float) -> Any:
         """Begin a plain call, in the compiled form alone: its future, or None if there is more to it."""
         raise NotImplementedError
+
+
+def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, Any]]:
+    """What ``__getstate__`` returns: the object's dictionary, and its slots. `plain` is its base class in Python."""
+    cls: Any = type(thing)
+    slots = {name: getattr(thing, name) for name in _slots(cls, plain) if hasattr(thing, name)}
+    return getattr(thing, "__dict__", None), slots
+
+
+@functools.lru_cache(maxsize=1024)
+def _slots(cls: type, plain: type) -> tuple[str, ...]:
+    classes = [vars(each) for each in (*cls.__mro__, plain) if "__slots__" in vars(each)]
+    return tuple({name: None for own in classes for name in own if type(own[name]) is MemberDescriptorType})

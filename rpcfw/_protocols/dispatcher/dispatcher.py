@@ -14,6 +14,7 @@ from typing import Any
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Call, enter_call
 from rpcfw._core.codec import MessageError
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata
 from rpcfw._core.observers.observation import Observation, Observers, code_of
 from rpcfw._core.observers.observer import Observer, Side
@@ -26,7 +27,6 @@ from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.dispatcher.methods import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import is_redirect, is_refusal, outward, told
 from rpcfw._protocols.dispatcher.tasks import drop, has_begun, task_starter
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from rpcfw.errors import Code, RpcError
 
 Read = Callable[[ServedMethod], Sequence[Any]]

@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import Callable
 
 from rpcfw._core.codec import Buffer, Encoded
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.speedups import Joiner
 from rpcfw._core.speedups.plain import MAX_BATCH, PARTS
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.wire.frames import CHUNK, HEADER, HEADER_BYTES, REQUEST
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from rpcfw._protocols.native.write_pacer import WritePacer
 from rpcfw.transport import Link, vectored_write
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import msgpack
 
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.speedups import Receiver
 from rpcfw._core.speedups.plain import OnFrame
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.wire.frames import GOAWAY, HEADER_BYTES, PING, PONG
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw._protocols.native.wire.reader import FrameReader
 from rpcfw.errors import Code, ProtocolError

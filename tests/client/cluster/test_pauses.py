@@ -13,11 +13,11 @@ from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.budget import Budget
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from rpcfw.detector import FailureDetector, HeartbeatTimeout, PhiAccrual
 from rpcfw.testing import Host, Simulation, simulate
 from tests.client.cluster.test_stalled import ENDPOINTS, SERVERS, Till

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rpcfw._core.budget import Budget
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 
 
 async def test_a_session_without_a_link_refuses_what_is_read() -> None:

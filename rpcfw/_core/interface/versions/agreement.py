@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.versions.comparison import Comparison
 from rpcfw._core.interface.versions.drift import Effect, Fit
 from rpcfw._core.interface.versions.members import Owner

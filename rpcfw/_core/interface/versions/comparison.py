@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from rpcfw._core.interface.constraints import constraint_drift
+from rpcfw._core.interface.kinds import Definitions, Schema
 from rpcfw._core.interface.notation import spell
-from rpcfw._core.interface.schema_types import Definitions, Schema
 from rpcfw._core.interface.unions import member_key
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit
 from rpcfw._core.interface.versions.members import (

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from rpcfw._core.interface.schema_types import Schema
+from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.versions.comparison import Comparison
 from rpcfw._core.interface.versions.drift import Drift
 from rpcfw._core.interface.versions.members import Owner

@@ -10,8 +10,8 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Literal
 
+from rpcfw._core.interface.kinds import Definitions, Schema
 from rpcfw._core.interface.notation import spell
-from rpcfw._core.interface.schema_types import Definitions, Schema
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit, Level
 
 SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from rpcfw._core.interface.schema_types import Definitions, Schema
+from rpcfw._core.interface.kinds import Definitions, Schema
 from rpcfw._core.interface.versions.drift import Fit
 
 _TEXTS: Final = ("datetime", "date", "time", "timedelta", "decimal", "uuid")

@@ -1,9 +1,10 @@
-"""Errors of attempts that were not run where they were sent. Callers see them only where no other attempt follows."""
+"""The errors of attempts that were not run, and the checks that raise them before a call is sent."""
 
 from __future__ import annotations
 
 from rpcfw._core.call import Call
-from rpcfw.errors import Code, RpcError
+from rpcfw._core.idempotency_keys import KEY, MEMORY
+from rpcfw.errors import Code, Origin, RpcError
 
 
 class Unsent(RpcError):
@@ -24,3 +25,44 @@ def deadline_passed(call: Call) -> RpcError:
     """The error of a call that was made too late."""
     message = f"{call.method.path}: the deadline had passed before the call was sent"
     return RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
+
+
+_KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
+
+
+def has_key(metadata: bytes) -> bool:
+    """Whether packed metadata has an idempotency key, or says which server's memory has that of an earlier attempt."""
+    return _KEY_ON_THE_WIRE in metadata or _MEMORY_ON_THE_WIRE in metadata
+
+
+def check_server(call: Call, peer: str, memory: str) -> None:
+    """Refuse a call with a key that this server cannot keep from running twice.
+
+    Args:
+        call: has metadata with a key.
+        peer: the server's address.
+        memory: names what the server remembers calls in; empty where it does not remember them.
+
+    Raises:
+        RpcError: ABORTED where an earlier attempt went to another server, or to this one before a restart.
+            FAILED_PRECONDITION where the caller gave the key, as text, and the server remembers no calls.
+    """
+    metadata = call.metadata
+    known_to = metadata.get(MEMORY)
+    if known_to is not None and known_to != memory:
+        raise RpcError(
+            Code.ABORTED,
+            f"{call.method.path}: what became of the first attempt of this call cannot be known: {peer} "
+            "has been restarted since, or does not remember calls (middleware IdempotencyCache)",
+            {"outcome": "unknown"},
+            origin=Origin.CONNECTION,
+        )
+    key = metadata.get(KEY)
+    if isinstance(key, str) and not memory:
+        raise RpcError(
+            Code.FAILED_PRECONDITION,
+            f"{call.method.path}: {peer} does not remember calls, so the key {key!r} would not keep this one "
+            "from running twice; give the server middleware=[IdempotencyCache()]",
+            origin=Origin.CONNECTION,
+            executed=False,
+        )

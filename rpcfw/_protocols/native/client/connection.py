@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from rpcfw._protocols.native.client.pauses import came_late
+from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.runtime.deadlines import came_late
 from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, Origin, ProtocolError, RpcError
 
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.runtime.deadlines import came_late
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.client.options import ConnectionOptions
-from rpcfw._protocols.native.client.pauses import came_late
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.write_pacer import WritePacer
 from rpcfw.errors import Code, Origin, RpcError

@@ -19,10 +19,9 @@ from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.speedups.choice import compiled
-from rpcfw._protocols.native.client.attempts import deadline_passed
+from rpcfw._protocols.native.client.attempts import check_server, deadline_passed, has_key
 from rpcfw._protocols.native.client.binding import Binder, Bound
 from rpcfw._protocols.native.client.call_path import make_call
-from rpcfw._protocols.native.client.idempotency import check_server, has_key
 from rpcfw._protocols.native.client.pending_calls import PendingCalls
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.frames import (

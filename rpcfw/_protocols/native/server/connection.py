@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from rpcfw._core.call import Call, enter_call
 from rpcfw._core.codec import size_of
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.observers.observation import Observation
 from rpcfw._core.observers.observer import Side
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
@@ -21,7 +22,7 @@ from rpcfw._protocols.native.server.exchange import MethodTable, ServerExchange
 from rpcfw._protocols.native.server.requests import ServerRequests
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.frames import METADATA_HEAD_BYTES
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, ProtocolError
 
 logger = logging.getLogger("rpcfw")

@@ -8,8 +8,8 @@ import sys
 from rpcfw._core.checks.argument_aliases import alias_field, resolve_aliases
 from rpcfw._core.checks.arguments import check_instance
 from rpcfw._core.checks.options import check_numbers
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.busy_poller import DEFAULT_TURNS
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,43 +12,11 @@ from typing import Any
 
 import msgpack
 
-from rpcfw._core.checks.options import check_numbers
+from rpcfw._core.limits import ConnectionLimits, checked_size
 from rpcfw._protocols.native.wire.frames import HELLO, MAGIC, VERSION, frame
 from rpcfw.errors import ProtocolError
 
-MIN_FRAME_BYTES = 16 * 1024
-"""Every peer takes frames of this size, so that small messages need not be measured (RFC 9113 section 6.5.2)."""
-MAX_SIZE = (1 << 31) - 1
 _MAX_MEMORY_CHARS = 64
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ConnectionLimits:
-    """What one side accepts from the other. Sizes in bytes.
-
-    Attributes:
-        max_frame_bytes: largest body of one frame; larger messages come in chunks.
-        max_message_bytes: largest message.
-        max_assemblies: chunked messages on their way at a time.
-        max_streams: calls in progress at a time on this connection.
-        max_metadata_bytes: metadata of one call.
-        window_bytes: credit of each stream at its start.
-    """
-
-    max_frame_bytes: int = 256 * 1024
-    max_message_bytes: int = 16 * 1024 * 1024
-    max_assemblies: int = 8
-    max_streams: int = 2048
-    max_metadata_bytes: int = 16 * 1024
-    window_bytes: int = 256 * 1024
-
-    def __post_init__(self) -> None:
-        check_numbers(self, ConnectionLimits, most=MAX_SIZE)
-        for field in dataclasses.fields(ConnectionLimits):
-            _size(field.name, getattr(self, field.name))
-
-
-Settings = ConnectionLimits  # the older name
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -107,7 +75,7 @@ class Hello:
                 )
             settings = ConnectionLimits(
                 **{
-                    field.name: _size(field.name, fields[field.name])
+                    field.name: checked_size(field.name, fields[field.name])
                     for field in dataclasses.fields(ConnectionLimits)
                 }
             )
@@ -128,13 +96,6 @@ class Hello:
         ) as error:
             raise ProtocolError(f"the handshake cannot be read: {type(error).__name__} {error}") from None
         return cls(settings, services, memory)
-
-
-def _size(name: str, value: Any) -> int:
-    least = MIN_FRAME_BYTES if name == "max_frame_bytes" else 1
-    if type(value) is not int or not least <= value <= MAX_SIZE:
-        raise ValueError(f"{name}={value!r} is not a size from {least:,} to {MAX_SIZE:,}")
-    return value
 
 
 def _service(entry: Any, places: Any) -> tuple[str, dict[str, MethodEntry]]:

@@ -13,9 +13,9 @@ import rpcfw
 from rpcfw._client.stub import make_stub
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Handler, Middleware
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.resources import Resources
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from tests.protocols.native.wire.links import FakeLink, join, split, turn
 
 S = TypeVar("S")

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import rpcfw
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
+from rpcfw._core.limits import ConnectionLimits
 from tests.protocols.calls.virtual import VirtualLoop
 from tests.protocols.native.wire.ends import Ends, serve
 from tests.protocols.native.wire.links import split, turn

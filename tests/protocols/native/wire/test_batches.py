@@ -9,10 +9,10 @@ import msgpack
 import pytest
 
 from rpcfw._core.codec import plan_of_items
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.streams import ItemSender
 from rpcfw._protocols.native.wire.frames import ITEMS
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from tests.protocols.native.wire.links import FakeLink, parse, split, turn
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from rpcfw._core.limits import MAX_SIZE, MIN_FRAME_BYTES, ConnectionLimits
 from rpcfw._protocols.native.wire import frames
 from rpcfw._protocols.native.wire.frames import FRAME_NAMES
-from rpcfw._protocols.native.wire.handshake import MAX_SIZE, MIN_FRAME_BYTES, ConnectionLimits
 from rpcfw.errors import Code
 from tests.core.codec import samples
 from tests.core.codec.samples import EXACT

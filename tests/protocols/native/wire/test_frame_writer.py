@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from rpcfw._core.budget import Budget
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
@@ -19,7 +20,7 @@ from rpcfw._protocols.native.wire.frames import (
     REPLY,
     REQUEST,
 )
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
 from tests.protocols.native.wire.links import FakeLink, parse, split, turn
 

@@ -13,6 +13,7 @@ import msgpack
 import pytest
 
 from rpcfw._core.budget import Budget
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire import large
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
@@ -31,7 +32,7 @@ from rpcfw._protocols.native.wire.frames import (
     Frame,
     frame,
 )
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw._protocols.native.wire.large import LargeBody, binary_start
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
 

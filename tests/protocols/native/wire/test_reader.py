@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from rpcfw._core.budget import Budget
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
     CREDIT,
@@ -21,7 +22,7 @@ from rpcfw._protocols.native.wire.frames import (
     UNKEPT,
     frame,
 )
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
 
 GREETING = Hello(ConnectionLimits()).pack()

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw._core.budget import Budget
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
     CREDIT,
@@ -36,7 +37,7 @@ from rpcfw._protocols.native.wire.frames import (
     unpack_error,
     with_metadata,
 )
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
 from rpcfw.errors import Code, ProtocolError, RpcError
 from tests.protocols.native.wire.ends import CLIENT, SERVER

@@ -18,6 +18,7 @@ from rpcfw import Code, RpcError
 from rpcfw._client.stub import make_stub
 from rpcfw._core.budget import Budget
 from rpcfw._core.codec import plan_of_items
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.streams import ItemReceiver
@@ -43,7 +44,7 @@ from rpcfw._protocols.native.wire.frames import (
     unpack_error,
     with_metadata,
 )
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits, Hello
+from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Origin
 from tests.protocols.native.wire.ends import QUIET, serve
 from tests.protocols.native.wire.links import FakeLink, parse, split, turn

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rpcfw._core.limits import MIN_FRAME_BYTES, ConnectionLimits
 from rpcfw._protocols.native.wire.frames import (
     HEADER_BYTES,
     pack_error,
@@ -19,7 +20,7 @@ from rpcfw._protocols.native.wire.frames import (
     unpack_error,
     with_metadata,
 )
-from rpcfw._protocols.native.wire.handshake import MIN_FRAME_BYTES, ConnectionLimits, Hello, MethodEntry
+from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
 from rpcfw._protocols.native.wire.window import ITEM_OVERHEAD, MAX_CREDIT, ReceiveWindow, SendWindow, cost_of
 from rpcfw.errors import Code, Origin, ProtocolError, RpcError

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
+from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import END, REQUEST
-from rpcfw._protocols.native.wire.handshake import ConnectionLimits
 from rpcfw._protocols.native.write_pacer import WritePacer
 from tests.protocols.native.wire.links import FakeLink, turn
 
