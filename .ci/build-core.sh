@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=$1
-folder=${2:-rpcfw/core}
+folder=${2:-rpcfw/_core/speedups}
 
 { read -r suffix; read -r link; read -r include; } < <("$python" -c '
 import sysconfig
