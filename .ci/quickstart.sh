@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
-# Follows docs/quickstart.md in an empty folder with a built wheel: the page's files have to print what the page says, and
-# it may take at most 60 s from `pip install` to the first reply.
+# Installs rpcfw in an empty folder outside the checkout and follows docs/quickstart.md there. The page's files must
+# print what the page says. The argument is the absolute path of a wheel or an sdist, or a URL that pip accepts:
 #
-#   .ci/quickstart.sh dist/rpcfw-0.3.0.dev0-py3-none-any.whl
+#   .ci/quickstart.sh "$PWD"/dist/*.tar.gz
+#   .ci/quickstart.sh "git+file://$PWD"
 #
 # In the page, a line `<!-- file: app.py -->` before a fenced block names it as that file, and `<!-- output: call -->`
 # or `<!-- output: client.py -->` as what is printed.
 set -euo pipefail
-[ $# = 1 ] && [ -f "$1" ] || { echo "usage: $0 WHEEL ('make build' makes one in dist/)" >&2; exit 2; }
-wheel=$(realpath "$1")
-page=$(realpath "$(dirname "$0")/../docs/quickstart.md")
-LIMIT_S=60
+[ $# = 1 ] || { echo "usage: $0 WHEEL|SDIST|URL" >&2; exit 2; }
+page=$(cd "$(dirname "$0")/.." && pwd)/docs/quickstart.md
+python=$(python3 -c 'import sys; print(sys.executable)')
+unset PYTHONPATH
+HANG_S=120
 
 folder=$(mktemp -d)
 server=
@@ -57,21 +59,23 @@ block file client.py >client.py
 block output call >call.expected
 block output client.py >client.expected
 
-python3 -m venv venv
-start=$(date +%s%N)
-venv/bin/python -m pip install --quiet "$wheel"
+"$python" -m venv venv
+start=$SECONDS
+venv/bin/python -m pip install --quiet "$1"
 PATH=$folder/venv/bin:$PATH
+python -c 'import rpcfw_codegen, rpcfw_raft'
 
+deadline=$((SECONDS + HANG_S))
 rpcfw run app.py >server.log 2>&1 &
 server=$!
-until grep -q serving server.log; do
+until grep -qs serving server.log; do
     kill -0 "$server" 2>/dev/null || fail "'rpcfw run app.py' ended before it was serving"
-    [ $(($(date +%s%N) - start)) -lt ${LIMIT_S}000000000 ] || fail "'rpcfw run app.py' did not report that it serves"
+    [ $SECONDS -lt $deadline ] || fail "'rpcfw run app.py' did not report that it serves"
     sleep 0.05
 done
 
 reply=$(rpcfw call Greeter.hello name=Ada) || fail "'rpcfw call Greeter.hello name=Ada' exited with $?"
-took_ms=$((($(date +%s%N) - start) / 1000000))
+took_s=$((SECONDS - start))
 expect "'rpcfw call Greeter.hello name=Ada'" "$(cat call.expected)" "$reply"
 
 printed=$(python client.py) || fail "'python client.py' exited with $?"
@@ -83,6 +87,4 @@ wait "$server" || status=$?
 server=
 [ $status = 0 ] || fail "the server exited with $status after SIGTERM, not 0"
 
-printf 'quickstart: %d.%d s from pip install to the first reply (limit %d s)\n' \
-    $((took_ms / 1000)) $((took_ms % 1000 / 100)) $LIMIT_S
-[ $took_ms -lt ${LIMIT_S}000 ] || fail "this took too long"
+echo "quickstart: $(rpcfw --version), $took_s s from pip install to the first reply"

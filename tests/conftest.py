@@ -26,6 +26,10 @@ from tests.seed import SEED
 TESTS = Path(__file__).parent
 BOTH_LOOPS = TESTS / "protocols" / "calls"
 """The folder whose async tests run on asyncio and on uvloop without being marked."""
+UVLOOP_MARKERS = {"tls": ["slow"], "unix": ["long"], "mem": ["long"]}
+"""In that folder, `make test` uses uvloop only with TCP. tests/transport runs every transport on both loops."""
+SERVER_FIXTURES = {"etcd", "redis", "postgresql", "mariadb"}
+"""A test that uses one of these fixtures is an integration test."""
 TIME_LIMIT_S = 180.0
 """A test that takes longer hangs. Generous: it must not fail a slow machine, only end what would not end."""
 GRACE_S = 30.0
@@ -40,6 +44,7 @@ hypothesis.settings.register_profile("rpcfw", deadline=None, print_blob=True, de
 hypothesis.settings.load_profile("rpcfw")
 
 real_stderr = pytest.StashKey[int]()
+first_seeds = pytest.StashKey[dict[str, object]]()
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
@@ -63,11 +68,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """Collect no garbage while tests are collected: all that is made then stays."""
+    """Speed up collection: pause the garbage collector, and cache the bytecode of the rewritten test modules."""
     gc.disable()
+    dont_write_bytecode, sys.dont_write_bytecode = sys.dont_write_bytecode, False
     try:
         return (yield)
     finally:
+        sys.dont_write_bytecode = dont_write_bytecode
         gc.enable()
 
 
@@ -89,18 +96,32 @@ def pytest_runtest_logfinish() -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark further seeds and `slow_cases` as slow. Names must be the same in every process."""
+    """Add the markers that select a test's make target. Test names must be the same in every process."""
     if " at 0x" in item.nodeid:
         raise pytest.UsageError(f"{item.nodeid} is named after an address in memory; give it ids=[...]")
+    for name in [*implied_markers(item)]:
+        item.add_marker(name)
+
+
+def implied_markers(item: pytest.Item) -> Iterator[str]:
+    """Yield the markers that follow from a test's fixtures and parameters."""
+    if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
+        yield "integration"
     callspec = getattr(item, "callspec", None)
     if callspec is None:
         return
-    is_slow = callspec.indices.get("seed", 0) > 0
-    if marker := item.get_closest_marker("slow_cases"):
-        kept = marker.kwargs.get("but")
-        is_slow |= kept not in callspec.id if kept else any(callspec.indices.values())
-    if is_slow:
-        item.add_marker("slow")
+    for name in ("slow", "long"):
+        if marker := item.get_closest_marker(f"{name}_cases"):
+            kept = marker.kwargs.get("but")
+            if kept not in callspec.id if kept else any(callspec.indices.values()):
+                yield name
+    if "seed" in callspec.params:
+        seed = callspec.params["seed"]
+        first = item.config.stash.setdefault(first_seeds, {}).setdefault(item.nodeid.partition("[")[0], seed)
+        if callspec.indices["seed"] > 0:  # the index counts all cases of the test, not only its seeds
+            yield "slow" if seed == first else "long"
+    if item.path.is_relative_to(BOTH_LOOPS) and "uvloop" in callspec.id.split("-"):
+        yield from UVLOOP_MARKERS.get(callspec.params.get("place"), ())
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

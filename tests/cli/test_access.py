@@ -20,7 +20,7 @@ COMMANDS = [
 ]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_every_command_takes_a_server_and_a_registry_in_every_way(
     rpcfw: Rpcfw, shop: str, folder: Path, command: Sequence[str]

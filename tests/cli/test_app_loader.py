@@ -243,6 +243,7 @@ async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target
     assert said in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_module_in_utf_16_is_told_as_such(rpcfw: Rpcfw, folder: Path) -> None:
     (folder / "wide.py").write_bytes("import rpcfw\n".encode("utf-16-le"))
     for command in (

@@ -160,7 +160,7 @@ def bench(rpcfw: Rpcfw, counter: tuple[str, Path], monkeypatch: pytest.MonkeyPat
     return Bench(rpcfw, counter[0])
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -13,6 +13,7 @@ import pytest
 from tests.cli.conftest import RPCFW, TIMEOUT_S, Rpcfw
 
 
+@pytest.mark.slow
 def test_a_reply_that_is_text_is_printed_as_it_is_and_with_json_in_quotes(at_shop: Rpcfw) -> None:
     place = ("call", "shop.Orders.place", 'item={"sku": "x"}')
     text = "Item(sku='x', count=1, picture=b'') None"

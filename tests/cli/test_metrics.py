@@ -65,7 +65,7 @@ async def create():
 """
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 async def test_the_page_has_right_totals(start: Start, workers: tuple[str, ...]) -> None:
     running = await asyncio.to_thread(

@@ -41,7 +41,7 @@ def status_of(url: str) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_server_is_listed_when_it_serves_and_no_longer_when_it_begins_to_drain(
     folder: Path, listed: Path, start: Start, workers: tuple[str, ...]
@@ -65,7 +65,7 @@ def test_a_server_is_listed_when_it_serves_and_no_longer_when_it_begins_to_drain
     assert caller.code() == 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_signal_ends_it_while_a_registry_does_not_answer(
     listed: Path, start: Start, workers: tuple[str, ...]
@@ -99,7 +99,7 @@ def test_workers_are_listed_once_for_all_as_long_as_they_serve(
     assert entries(listed) == []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_what_waits_for_a_registry_ends_at_the_first_signal(
     listed: Path, start: Start, workers: tuple[str, ...]

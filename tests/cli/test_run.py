@@ -70,6 +70,7 @@ def test_every_endpoint_is_served_and_told(folder: Path, start: Start, rpcfw: Rp
         assert rpcfw("call", "shop.Orders.loop", "-e", endpoint).out == "asyncio.unix_events\n"
 
 
+@pytest.mark.slow
 def test_uvloop_is_used_where_it_is_installed_and_tracebacks_are_sent_in_dev_mode(
     start: Start, rpcfw: Rpcfw
 ) -> None:
@@ -152,6 +153,7 @@ async def test_a_handler_that_blocks_its_thread_does_not_keep_the_process(folder
         await call
 
 
+@pytest.mark.slow
 async def test_the_server_of_a_module_is_served_with_its_middleware_and_options_come_first(
     folder: Path, start: Start
 ) -> None:

@@ -253,6 +253,7 @@ def test_a_watch_of_a_registry_that_is_away_says_so_and_not_that_nobody_is_there
         assert "is registered" not in running.text
 
 
+@pytest.mark.slow
 def test_a_watch_prints_anew_what_has_changed(start: Start, shop: str, listed: Path) -> None:
     running = start("services", "shop.Orders", "--registry", f"folder://{listed}", "--watch")
     running.wait_for("no server of shop.Orders is registered")
@@ -262,6 +263,7 @@ def test_a_watch_prints_anew_what_has_changed(start: Start, shop: str, listed: P
     running.wait_for("no server of shop.Orders is registered")
 
 
+@pytest.mark.slow
 def test_a_watch_for_programs_is_a_document_a_line(start: Start, shop: str, listed: Path) -> None:
     enlist(listed, shop)
     running = start("services", "shop.Orders", "--registry", f"folder://{listed}", "--watch", "--json")

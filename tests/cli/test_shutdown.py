@@ -84,7 +84,7 @@ def signal_all(running: Running, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "workers", "times"),
     [("wait", (), 2), ("wait", WORKERS, 1), ("wait", WORKERS, 2), ("compute", WORKERS, 2)],
@@ -139,7 +139,7 @@ async def test_a_worker_that_is_told_to_stop_by_itself_is_replaced(start: Start,
     await asyncio.to_thread(running.serving)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("workers", [(), WORKERS])
 def test_a_signal_during_the_import_ends_the_process(
@@ -153,6 +153,7 @@ def test_a_signal_during_the_import_ends_the_process(
     assert "Traceback" not in running.text
 
 
+@pytest.mark.slow
 def test_a_process_hears_signals_before_it_imports_the_target(start: Start, folder: Path) -> None:
     # PID 1 of a container never hears of a signal for which it has no handler.
     (folder / "shown.py").write_text(
@@ -162,6 +163,7 @@ def test_a_process_hears_signals_before_it_imports_the_target(start: Start, fold
     assert len(re.findall("bound method", line)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["--uvloop", "--no-uvloop"])
 async def test_a_second_ctrl_c_ends_a_process_whose_loop_is_blocked(
     start: Start, fifo: Path, loop: str
@@ -187,7 +189,7 @@ async def test_no_handler_keeps_the_process_beyond_the_grace(start: Start, fifo:
         await call
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "workers"), [("wait", ()), ("compute", WORKERS)])
 async def test_what_a_handler_prints_appears_at_once_where_the_output_is_a_pipe(
     start: Start, fifo: Path, method: str, workers: tuple[str, ...]

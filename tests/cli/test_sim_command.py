@@ -48,6 +48,7 @@ def cluster(folder: Path) -> None:
     (folder / "cluster.py").write_text(SCENARIOS)
 
 
+@pytest.mark.slow
 def test_seeds_that_pass_end_in_a_line_that_says_so(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster.py:passes", "--seeds", "4", "--jobs", "2")
     assert (done.code, done.err) == (0, "")
@@ -80,6 +81,7 @@ def test_seeds_that_fail_are_listed_with_the_command_that_replays_them(rpcfw: Rp
     assert replay.out.splitlines()[-1] == lines[0]
 
 
+@pytest.mark.slow
 def test_the_sum_as_json_has_every_failure(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster.py:fails", "--seeds", "3", "--jobs", "1", "--json")
     assert done.code == 1

@@ -44,6 +44,7 @@ def at_list(rpcfw: Rpcfw, shop: str, listed: Path) -> Rpcfw:
     return run  # type: ignore[return-value]  # what Rpcfw calls Done
 
 
+@pytest.mark.slow
 def test_a_method_is_called_at_a_server_that_the_registry_lists(at_list: Rpcfw) -> None:
     for name in ("shop.Orders.get", "shop.Orders/get"):
         done = at_list("call", name, "order_id=7", "--json")

@@ -70,7 +70,7 @@ def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Lay
     return text, lay
 
 
-@pytest.mark.slow_cases
+@pytest.mark.integration
 @pytest.mark.parametrize("width", [40, 60, 88, 110])
 def test_signatures_and_calls_break_where_ruff_breaks_them(tmp_path: Path, width: int) -> None:
     rng = seeded_rng()
@@ -80,6 +80,7 @@ def test_signatures_and_calls_break_where_ruff_breaks_them(tmp_path: Path, width
     assert ours.splitlines() == ruff_format(flat_text, tmp_path, width).splitlines()
 
 
+@pytest.mark.integration
 def test_string_defaults_are_quoted_as_ruff_quotes_them(tmp_path: Path) -> None:
     rng = seeded_rng()
     values: list[str | bytes] = [
@@ -91,6 +92,7 @@ def test_string_defaults_are_quoted_as_ruff_quotes_them(tmp_path: Path) -> None:
     assert written == ruff_format("\n".join(f"x = {value!r}" for value in values), tmp_path, 110).splitlines()
 
 
+@pytest.mark.integration
 def test_docstrings_read_back_as_they_were_and_are_left_alone_by_ruff(tmp_path: Path) -> None:
     rng = seeded_rng()
     pieces = ["word", " ", "\n", "\n    ", "\\", '"', '"""', "'", "é", "\t", "\x00", "\\d", "\u202e"]
@@ -113,6 +115,7 @@ def without_layout(text: str) -> list[str]:
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
+@pytest.mark.integration
 def test_imports_stand_in_the_order_of_isort(tmp_path: Path) -> None:
     rng = seeded_rng()
     (tmp_path / "pyproject.toml").write_text('[tool.ruff]\nline-length = 88\nlint.select = ["I"]\n')

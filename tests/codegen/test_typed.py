@@ -102,7 +102,7 @@ def written(bazaar: Project) -> Path:
     return bazaar.root
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.time_limit(300)
 def test_generated_code_is_clean_under_mypy_strict(written: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (written / "usage.py").write_text(USAGE)
@@ -111,7 +111,7 @@ def test_generated_code_is_clean_under_mypy_strict(written: Path, monkeypatch: p
     run_tool("mypy", *options, "-p", "bazaar", "-m", "usage", cwd=written)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.time_limit(300)
 def test_generated_code_is_clean_under_pyright(written: Path) -> None:
     (written / "usage.py").write_text(USAGE)
@@ -125,6 +125,7 @@ def test_generated_code_is_clean_under_pyright(written: Path) -> None:
     run_tool("pyright", "--project", str(written), "--pythonpath", sys.executable, cwd=written)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("width", [60, 88, 110])
 def test_generated_code_is_formatted_and_free_of_findings(bazaar: Project, width: int) -> None:
     (bazaar.root / "pyproject.toml").write_text(f"[tool.ruff]\nline-length = {width}\n")

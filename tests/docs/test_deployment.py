@@ -25,19 +25,21 @@ def check(*command: str | Path) -> None:
     assert not failed, done.stdout + done.stderr
 
 
+@pytest.mark.integration
 def test_the_dockerfile_is_one_that_hadolint_has_nothing_to_say_about(tmp_path: Path) -> None:
     path = tmp_path / "Dockerfile"
     path.write_text(FILES["Dockerfile"])
     check(Path(sys.executable).with_name("hadolint"), path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_manifest_fits_the_schema_of_kubernetes(tmp_path: Path) -> None:
     path = tmp_path / "greeter.yaml"
     path.write_text(FILES["greeter.yaml"])
     check(Path(sys.executable).with_name("kubernetes-validate"), "--strict", path)
 
 
+@pytest.mark.integration
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     path = tmp_path / UNIT  # it wants the program to be there
     path.write_text(FILES[UNIT].replace("/opt/greeter/venv/bin/rpcfw", sys.executable))

@@ -26,11 +26,19 @@ _QUICK = {
     "testing.md",
 }
 """The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
+_INTEGRATION = {"observability.md", "web.md"}
+"""The pages that run curl, gunicorn or Node."""
+
+
+def marks_of(page: Path) -> list[pytest.MarkDecorator]:
+    if page.name in _INTEGRATION:
+        return [pytest.mark.integration]
+    return [] if page.name in _QUICK else [pytest.mark.slow]
 
 
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=() if page.name in _QUICK else pytest.mark.slow) for page in pages()],
+    [pytest.param(page, marks=marks_of(page)) for page in pages()],
     ids=lambda page: page.name,
 )
 async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> None:

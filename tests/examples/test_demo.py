@@ -235,7 +235,7 @@ async def start(*command: str) -> Process:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_the_demo_loses_no_call_and_prints_its_tables() -> None:
     demo = await start(sys.executable, "-m", "examples.search.demo", "--seconds", "0.2", "--files", "100")
     said = (await demo.communicate())[0].decode()

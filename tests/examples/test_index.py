@@ -120,7 +120,7 @@ def random_terms(corpus: Corpus, rng: random.Random, count: int) -> list[Term]:
     return terms
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_finds_what_reading_every_word_of_the_standard_library_finds(stdlib: Corpus) -> None:
     for term in random_terms(stdlib, seeded_rng(), 12):
         expected = lines_by_reading(stdlib, term)

@@ -38,7 +38,7 @@ Orders.number = number
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("leaks", [False, True])
 def test_a_planted_leak_is_found(leaks: bool) -> None:
     """In a process of its own: what other tests have left in this one would count too."""

@@ -30,7 +30,7 @@ def keep_busy(
     return now
 
 
-@pytest.mark.slow_cases
+@pytest.mark.long_cases
 @pytest.mark.parametrize("spread", [False, True], ids=["M/D/c", "M/M/c"])
 @pytest.mark.parametrize(("workers", "service_s"), [(1, 0.002), (1, 0.02), (8, 0.02), (50, 0.05)])
 def test_three_times_the_load_costs_little_goodput_and_latency_stays_in_bounds(
@@ -92,7 +92,7 @@ def test_a_limit_that_nothing_comes_near_to_stays() -> None:
     assert gradient.limit == 40
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_is_never_below_its_least_nor_above_its_most() -> None:
     gradient = Gradient(20, min_limit=5, max_limit=30, probe_s=5.0)
     loads = Workload(1, 0.01, lambda now: 5.0)
@@ -146,6 +146,7 @@ def test_calls_cut_off_at_their_deadline_shrink_it() -> None:
     assert hit.limit < 30 < 100 <= spared.limit
 
 
+@pytest.mark.slow
 def test_slow_and_fast_methods_in_changing_shares_are_no_overload() -> None:
     gradient = Gradient(100, max_limit=200)
     now = 0.0
@@ -158,6 +159,7 @@ def test_slow_and_fast_methods_in_changing_shares_are_no_overload() -> None:
     assert gradient.floor_s("fast") == pytest.approx(0.01)
 
 
+@pytest.mark.slow
 def test_measuring_the_latency_without_load_takes_a_few_round_trips_and_comes_seldom() -> None:
     gradient = Gradient(max_limit=50, probe_s=5.0)
     starts, spent_s, now = 0, 0.0, 0.0

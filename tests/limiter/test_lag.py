@@ -33,6 +33,7 @@ async def test_a_loop_that_keeps_up_has_no_lag() -> None:
     meter.stop()
 
 
+@pytest.mark.slow
 def test_on_a_simulated_loop_it_reports_none() -> None:
     async def scenario(_: object) -> tuple[float, float]:
         meter = LagMeter()

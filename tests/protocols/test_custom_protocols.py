@@ -163,6 +163,7 @@ async def test_what_does_not_fit_or_is_over_a_limit_is_refused() -> None:
     assert [refused.known for refused in seen.refused] == [False, True, True, True, True]
 
 
+@pytest.mark.slow
 async def test_a_call_ends_with_its_deadline_and_with_its_client() -> None:
     orders = Orders()
     server, protocol = serve(orders)

@@ -1,11 +1,14 @@
 """Members in processes of their own, on real disks, one of them killed."""
 
+import pytest
+
 import rpcfw
 from examples.ports import free_url
 from tests.faults.processes import Server, running
 from tests.raft.members import WordService
 
 
+@pytest.mark.slow
 async def test_what_was_answered_survives_sigkill_of_a_leader(tmp_path):
     voters = sorted(free_url() for _ in range(3))
     command = "-m", "tests.raft.word_server"

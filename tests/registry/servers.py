@@ -22,7 +22,7 @@ from rpcfw.testing._registry.places import registration
 
 STARTING_S = 15.0
 _POLL_S = 0.02
-ETCD, REDIS = "/usr/bin/etcd", "/usr/bin/redis-server"
+ETCD, REDIS = "etcd", "redis-server"
 
 
 class RealServer:

@@ -20,7 +20,7 @@ from rpcfw.registry.dns.lookup import DnsAnswer, DnsResolver, LookupFailed, SrvR
 from rpcfw.testing import registry_contract
 from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing.registry_contract import Check, Offers
-from tests.registry.name_server import DNSMASQ, NameServer, OwnNameServer, Record, dnsmasq, own_name_server
+from tests.registry.name_server import NameServer, OwnNameServer, Record, dnsmasq, own_name_server
 
 ORDERS = "shop.Orders"
 FAST = "min_ttl_s=0.02&max_ttl_s=0.02&timeout_s=5"
@@ -32,7 +32,7 @@ async def own() -> AsyncIterator[OwnNameServer]:
         yield server
 
 
-@pytest.fixture(params=["own", *(["dnsmasq"] if DNSMASQ else [])])
+@pytest.fixture(params=["own", pytest.param("dnsmasq", marks=pytest.mark.integration)])
 async def server(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[NameServer]:
     if request.param == "own":
         async with own_name_server() as made:

@@ -73,6 +73,7 @@ async def guarded() -> AsyncIterator[Etcd]:
         yield etcd
 
 
+@pytest.mark.integration
 async def test_a_user_in_the_url_registers_and_watches(guarded: Etcd) -> None:
     registry = open_registry(f"etcd://ada:se%3Acr%40t@127.0.0.1:{guarded.port}")
     async with registry.register(registration()):
@@ -82,6 +83,7 @@ async def test_a_user_in_the_url_registers_and_watches(guarded: Etcd) -> None:
     await registry.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "environment", [{"ETCDCTL_USER": "ada:se:cr@t"}, {"ETCDCTL_USER": "ada", "ETCDCTL_PASSWORD": "se:cr@t"}]
 )
@@ -100,6 +102,7 @@ async def test_a_user_of_etcdctl_without_a_password_is_left_alone(monkeypatch: p
     await open_registry("etcd://127.0.0.1").close()
 
 
+@pytest.mark.integration
 async def test_a_user_is_no_trouble_where_etcd_has_none() -> None:
     with owned(Etcd()) as etcd:
         await etcd.start()
@@ -115,7 +118,7 @@ async def take_tokens(etcd: Etcd) -> None:
         await tell(root, ("user/changepw", {"name": "ada", "password": "se:cr@t"}))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_a_token_that_is_gone_is_replaced(guarded: Etcd) -> None:
     registry = open_registry(f"etcd://ada:se%3Acr%40t@127.0.0.1:{guarded.port}?lease_s=60")
     async with registry.register(registration(7001)):
@@ -125,7 +128,7 @@ async def test_a_token_that_is_gone_is_replaced(guarded: Etcd) -> None:
     await registry.close()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -> None:
     url = f"etcd://ada:se%3Acr%40t@127.0.0.1:{guarded.port}"
     client, server = open_registry(url), open_registry(url)
@@ -140,7 +143,7 @@ async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -
     await server.close()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("login", "why"),
     [
@@ -180,6 +183,7 @@ def tls_etcd(certificates: Path, host: str, *options: str) -> Iterator[tuple[Etc
         yield etcd, port
 
 
+@pytest.mark.integration
 async def test_an_etcd_with_tls_is_used_and_its_name_verified(certificates: Path) -> None:
     with tls_etcd(certificates, "127.0.0.1") as (etcd, port):
         await etcd.start()
@@ -189,6 +193,7 @@ async def test_an_etcd_with_tls_is_used_and_its_name_verified(certificates: Path
         await registry.close()
 
 
+@pytest.mark.integration
 async def test_a_failure_of_tls_is_told_as_one(certificates: Path) -> None:
     with tls_etcd(certificates, "elsewhere.example") as (etcd, port):
         await etcd.start()
@@ -215,6 +220,7 @@ async def test_a_server_that_ends_the_handshake_is_told_so_whether_it_closes_or_
         await registry.close()
 
 
+@pytest.mark.integration
 async def test_an_etcd_that_asks_for_certificates_is_given_one(certificates: Path) -> None:
     options = ("--client-cert-auth=true", f"--trusted-ca-file={certificates / 'ca.pem'}")
     with tls_etcd(certificates, "127.0.0.1", *options) as (etcd, port):
@@ -232,6 +238,7 @@ async def test_an_etcd_that_asks_for_certificates_is_given_one(certificates: Pat
 # ------------------------------------------------------------------------------------------------ the gateway
 
 
+@pytest.mark.integration
 async def test_a_gateway_that_is_off_is_told_with_its_setting() -> None:
     with owned(EtcdOfFile("--enable-grpc-gateway", "false")) as etcd:
         await etcd.start()

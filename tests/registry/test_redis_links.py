@@ -71,6 +71,7 @@ async def tls_redis(certificates: Path, host: str, clients: str = "no") -> Async
         yield port
 
 
+@pytest.mark.integration
 async def test_a_registry_at_rediss_speaks_tls(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost") as port:
         registry = open_registry(f"rediss://localhost:{port}/0?ca={certificates / 'ca.pem'}")
@@ -79,6 +80,7 @@ async def test_a_registry_at_rediss_speaks_tls(certificates: Path) -> None:
         await registry.close()
 
 
+@pytest.mark.integration
 async def test_a_redis_that_asks_for_certificates_is_given_one(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost", clients="yes") as port:
         url = f"rediss://localhost:{port}?ca={certificates / 'ca.pem'}"
@@ -93,6 +95,7 @@ async def test_a_redis_that_asks_for_certificates_is_given_one(certificates: Pat
         await without.close()
 
 
+@pytest.mark.integration
 async def test_a_certificate_for_another_host_is_refused_by_name(certificates: Path) -> None:
     async with tls_redis(certificates, "elsewhere.example") as port:
         registry = open_registry(f"rediss://localhost:{port}?ca={certificates / 'ca.pem'}")
@@ -101,6 +104,7 @@ async def test_a_certificate_for_another_host_is_refused_by_name(certificates: P
         await registry.close()
 
 
+@pytest.mark.integration
 async def test_a_certificate_of_an_unknown_authority_is_told_with_the_option(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost") as port:
         registry = open_registry(f"rediss://localhost:{port}")
@@ -123,6 +127,7 @@ def test_a_file_that_tls_cannot_use_is_named(scheme: str, certificates: Path) ->
             open_registry(f"{scheme}://localhost?{options}")
 
 
+@pytest.mark.integration
 async def test_sentinels_and_their_primary_speak_tls(certificates: Path) -> None:
     pem, ca = str(certificates / "localhost.pem"), str(certificates / "ca.pem")
     files = ("--tls-cert-file", pem, "--tls-key-file", pem, "--tls-ca-cert-file", ca)
@@ -142,6 +147,7 @@ async def test_sentinels_and_their_primary_speak_tls(certificates: Path) -> None
             await registry.close()
 
 
+@pytest.mark.integration
 def test_a_url_may_name_several_sentinels_some_by_their_ipv6_address() -> None:
     clients = open_clients("redis://10.0.0.5,[::1]:2?sentinel=main", 1.0)
     places = [client.connection_pool.connection_kwargs for client in clients.sentinels]
@@ -178,7 +184,7 @@ async def primary_and_replica() -> AsyncIterator[tuple[Redis, Redis]]:
         yield primary, replica
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_registrations_come_back_at_the_primary_that_sentinels_name() -> None:
     silent = socket.create_server(("127.0.0.1", 0))  # takes connections and never answers
     async with primary_and_replica() as (primary, replica):
@@ -200,7 +206,7 @@ async def test_registrations_come_back_at_the_primary_that_sentinels_name() -> N
     silent.close()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() -> None:
     async with primary_and_replica() as (old, new):
         name = Relay(
@@ -219,7 +225,7 @@ async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() 
         await name.cut()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_a_server_that_is_only_a_replica_is_named() -> None:
     async with primary_and_replica() as (_, replica):
         registry = RedisRegistry(f"redis://127.0.0.1:{replica.port}", timeout_s=3.0)
@@ -231,6 +237,7 @@ async def test_a_server_that_is_only_a_replica_is_named() -> None:
         await registry.close()
 
 
+@pytest.mark.integration
 async def test_a_primary_that_no_sentinel_knows_is_told_with_the_name() -> None:
     with owned(Redis()) as primary, owned(RedisSentinel(primary.port)) as sentinel:
         await primary.start()
@@ -244,6 +251,7 @@ async def test_a_primary_that_no_sentinel_knows_is_told_with_the_name() -> None:
         await registry.close()
 
 
+@pytest.mark.integration
 async def test_sentinels_have_a_login_of_their_own() -> None:
     with owned(Redis("--requirepass", "of-redis")) as primary:
         lines = ("sentinel auth-pass main of-redis", "requirepass of-sentinel")
@@ -259,7 +267,7 @@ async def test_sentinels_have_a_login_of_their_own() -> None:
             assert "of-" not in str(caught.value)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_a_registration_whose_lease_ran_out_in_an_outage_stays_known_until_it_can_be_renewed(
     place: ServerPlace,
 ) -> None:
@@ -281,7 +289,7 @@ async def test_a_registration_whose_lease_ran_out_in_an_outage_stays_known_until
 # ------------------------------------------------------------------------------------------------ permissions
 
 
-@pytest.mark.slow_cases
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rules", "why"),
     [
@@ -332,6 +340,7 @@ def test_a_replica_is_known_by_the_error_of_a_script_before_redis_7() -> None:
     assert "is a replica, which takes no changes" in str(unavailable("h", "rpcfw", ResponseError(said)))
 
 
+@pytest.mark.integration
 async def test_without_the_channel_all_works_and_the_missing_permission_is_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

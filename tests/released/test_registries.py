@@ -14,7 +14,7 @@ from rpcfw import open_registry
 from tests.released.holdings import SERVER, places, registered
 from tests.released.releases import RELEASES
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 STORED = [release / "stored" for release in RELEASES if (release / "stored" / "redis.json").exists()]
 LEASE_MS = 10_000

@@ -101,7 +101,7 @@ async def call(client: rpcfw.Client) -> None:
 '''
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.time_limit(300)
 def test_type_checkers_see_that_blocking_code_is_awaited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

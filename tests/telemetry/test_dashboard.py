@@ -22,7 +22,7 @@ from tests.registry.servers import RealServer
 from tests.telemetry.conftest import Metrics
 
 DASHBOARD = Path(__file__).parents[2] / "docs" / "grafana-dashboard.json"
-PROMETHEUS, PROMTOOL = "/usr/bin/prometheus", "/usr/bin/promtool"
+PROMETHEUS, PROMTOOL = "prometheus", "promtool"
 _POLL_S = 0.05
 
 
@@ -92,7 +92,7 @@ async def _numbers() -> AsyncIterator[int]:
     yield 1
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_every_query_of_the_dashboard_finds_something(place: Place, metrics: Metrics) -> None:
     servers = [await place.serve(Orders(), observers=[metrics]) for _ in range(2)]
     client = place.connect(*servers, observers=[metrics])

@@ -9,7 +9,7 @@ from tests.seed import SEED
 from tests.sim import day
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", range(2))
 def test_after_hours_of_faults_there_is_no_more_of_anything_than_after_the_first(number: int) -> None:
     seed = SEED + number

@@ -166,6 +166,7 @@ async def serve_flow(host: Host) -> None:
         await server.wait_closed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["server", "client"])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_crash_amid_streams_is_silent(

@@ -328,6 +328,7 @@ def test_nothing_is_handed_to_an_executor_that_was_shut_down() -> None:
         run(main)
 
 
+@pytest.mark.slow
 def test_cleaning_up_that_never_ends_is_told() -> None:
     async def stubborn() -> None:
         while True:

@@ -32,7 +32,7 @@ def rows(lines: list[str], pattern: str) -> list[int]:
 
 
 @each_bug
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_scenario_passes_without_its_bug(planted: Planted) -> None:
     failed = first_failure(planted.scenario, SEEDS)
     assert failed is None, f"seed {failed.simulation.seed}: {failed.outcome().error}"
@@ -84,6 +84,7 @@ def test_a_replay_shows_the_fault_that_heartbeats_did_not_see() -> None:
     assert rows(lines, r"(s1 pause|s1 crash|network partition)")
 
 
+@pytest.mark.slow
 def test_a_replay_shows_the_crash_and_the_write_it_lost() -> None:
     played, lines = found("what_was_acknowledged_survives")
     crashes, lost = rows(lines, " crash$"), rows(lines, r"disk: log: .*lost")

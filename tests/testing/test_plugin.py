@@ -61,7 +61,7 @@ def test_which():
 """
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["auto", "strict"])
 @pytest.mark.parametrize(
     ("options", "played"),
@@ -89,6 +89,7 @@ async def test_fails(simulation):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--show-capture=no"]])
 def test_a_failure_names_the_seed_and_the_command_that_replays_it(
     session: Session, options: list[str]
@@ -101,6 +102,7 @@ def test_a_failure_names_the_seed_and_the_command_that_replays_it(
     )
 
 
+@pytest.mark.slow
 def test_a_failure_shows_the_end_of_the_timeline_of_its_seed(session: Session) -> None:
     result = session(FAILS)
     result.stdout.fnmatch_lines(
@@ -124,6 +126,7 @@ async def test_fails(simulation):
     result.stdout.fnmatch_lines(["faults:", "1 s  pause  orders  for 2 s", "*orders pause"])
 
 
+@pytest.mark.slow
 def test_a_plain_test_that_is_marked_runs_the_simulation_itself(session: Session) -> None:
     result = session(
         """
@@ -139,6 +142,7 @@ def test_plain(simulation):
     result.stdout.fnmatch_lines(["E*seed 3, after 3 that passed;*"])
 
 
+@pytest.mark.slow
 def test_marked_methods_have_their_instance_parameters_and_other_fixtures(session: Session) -> None:
     result = session(
         """
@@ -285,6 +289,7 @@ async def test_it(rpcfw_memory):
 # ------------------------------------------------------------------------------------------------ the fake registry
 
 
+@pytest.mark.slow
 def test_registries_of_a_test_see_each_other_and_those_of_another_seed_do_not(session: Session) -> None:
     result = session(
         """

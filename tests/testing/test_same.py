@@ -16,7 +16,7 @@ SCENARIO = "tests.sim.contract:scenario"
 AT_ONCE = 20
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_gives_the_same_run_whatever_the_hashes_and_another_seed_another_run() -> None:
     seeds = [SEED + number for number in range(5)]
     print(f"replay with RPCFW_TEST_SEED={SEED}")

@@ -269,7 +269,7 @@ def test_a_script_that_starts_a_sweep_needs_no_guard(target: Target, tmp_path: P
 # ------------------------------------------------------------------------------------------------ the same twice
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_hundred_scenarios_run_the_same_in_two_processes_and_each_seed_differs() -> None:
     outcomes = check_same(TWO_SERVERS, *range(200))
     assert [outcome.first_line for outcome in outcomes if outcome.error] == []

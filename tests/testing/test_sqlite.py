@@ -105,6 +105,7 @@ def test_nothing_is_said_of_connections_that_a_crash_drops(capfd: pytest.Capture
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("point", "outcomes"),
     [("sqlite write orders.db-wal", {1}), ("sqlite sync orders.db-wal", {1, 2})],
@@ -127,6 +128,7 @@ def test_a_host_crashes_in_the_middle_of_a_commit(point: str, outcomes: set[int]
     assert {simulate(scenario, seed=seed) for seed in range(12)} == outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [WAL, ""])
 def test_a_connection_of_a_host_that_crashed_leaves_the_disk_alone(settings: str) -> None:
     disk = Disk(random.Random(1))

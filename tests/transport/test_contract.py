@@ -326,4 +326,4 @@ async def test_a_link_tells_the_name_of_its_peer(meeting: Meeting) -> None:
 
 
 def _descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))

@@ -42,6 +42,7 @@ def told(events: list[ClusterEvent], kind: EventKind, of: str) -> list[float]:
     return [event.at for event in events if event.kind is kind and event.endpoint == f"tcp://{of}:7000"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["partition", "pause"])
 def test_a_silent_server_is_known_to_be_gone_within_the_missed_heartbeats(fault: str) -> None:
     async def scenario(simulation: Simulation) -> None:
@@ -76,6 +77,7 @@ def test_a_silent_server_is_known_to_be_gone_within_the_missed_heartbeats(fault:
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 def test_a_host_that_lost_its_power_is_found_by_heartbeats_and_back_after_its_start() -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)

@@ -167,6 +167,7 @@ def test_a_server_that_breaks_what_it_has_accepted_is_asked_ever_more_slowly() -
     simulate(scenario, 0)
 
 
+@pytest.mark.slow
 def test_the_first_call_to_every_node_waits_until_each_has_been_tried() -> None:
     async def scenario(simulation: Simulation) -> None:
         world = World(simulation)

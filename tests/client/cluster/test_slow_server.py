@@ -76,7 +76,7 @@ class Town:
 
 @pytest.mark.parametrize("seed", range(2))
 @virtual_time
-@pytest.mark.slow
+@pytest.mark.long
 async def test_p99_is_back_in_ten_seconds_and_the_slow_server_has_its_share_when_it_is_well(
     seed: int,
 ) -> None:

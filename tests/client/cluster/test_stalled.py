@@ -151,6 +151,7 @@ def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(
     simulate(scenario, 1)
 
 
+@pytest.mark.slow
 def test_what_may_not_run_twice_does_not_and_new_calls_avoid_the_server_that_hangs() -> None:
     async def scenario(simulation: Simulation) -> None:
         course = Course(simulation, timeout_s=30)

@@ -235,7 +235,7 @@ class Walk:
 
 @pytest.mark.parametrize("seed", range(2))
 @virtual_time
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_pool_keeps_its_books_whatever_happens(seed: int) -> None:
     walk = Walk(random.Random(seed))
     for number in range(STEPS // 2):

@@ -573,6 +573,7 @@ def reads(declared: Any, value: Any) -> bool:
     return True
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from("abcd"), st.sampled_from(TYPES), st.booleans()),

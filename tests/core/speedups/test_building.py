@@ -1,9 +1,13 @@
-"""`make` compiles the core of a source tree anew when its source has changed, as an editable installation does not."""
+"""The Makefile rebuilds an outdated core, installs only what a target needs, and has a target for every test."""
 
 from __future__ import annotations
 
+import itertools
 import os
+import runpy
+import shlex
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -26,14 +30,13 @@ def core(tmp_path: Path) -> Path:
 
 
 def build(core: Path, *, headers: bool = True) -> list[str]:
-    """What is there of each source after the script has run, by a Python that names a compiler of its own."""
-    for name, text in (("cc", COMPILER), ("python", f"#!/bin/sh\nprintf '.so\\n{core}/cc -O2\\n{core}\\n'")):
-        (core / name).write_text(text)
-        (core / name).chmod(0o755)
+    """Run the build with a fake compiler, and return the contents of both modules."""
+    (core / "cc").write_text(COMPILER)
+    (core / "cc").chmod(0o755)
     if headers:
         (core / "Python.h").touch()
         os.utime(core / "Python.h", (0, 0))
-    subprocess.run([ROOT / ".ci/build-core.sh", core / "python", core], check=True)
+    runpy.run_path(str(ROOT / ".ci/build_core.py"))["build"](core, [str(core / "cc"), "-O2"], core, ".so")
     built = [core / "calls.so", core / "compiled.so"]
     return [path.read_text().strip() if path.exists() else "none" for path in built]
 
@@ -51,8 +54,35 @@ def test_an_old_core_does_not_run_where_a_new_one_cannot_be_compiled(core: Path)
     assert build(core, headers=False) == ["old", "none"]
 
 
-@pytest.mark.parametrize("target", ["test", "check-style", "test-all-pythons", "bench"])
-def test_make_looks_at_the_core_before_it_runs_anything(target: str) -> None:
-    command = ["make", "-n", "-W", "rpcfw/_core/speedups/compiled.c", target]
-    planned = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert ".ci/build-core.sh" in planned
+def planned(*arguments: str) -> list[str]:
+    """Return the commands that make would run, ignoring the variables of the make that runs this test."""
+    environment = {"PATH": os.environ["PATH"]}
+    command = ["make", "-n", *arguments]
+    return subprocess.check_output(command, cwd=ROOT, env=environment, text=True).splitlines()
+
+
+@pytest.mark.parametrize("target", ["test", "demo", "check-style", "sim", "bench"])
+def test_make_prepares_the_environment_before_using_it(target: str) -> None:
+    *preparation, command = planned(target)
+    assert ".ci/environment.py" in preparation[-1]
+    assert command.startswith(".venv/bin/")
+
+
+def test_make_test_needs_no_servers_and_installs_only_the_test_extra() -> None:
+    assert planned("test")[:-1] == ["python3 .ci/environment.py test"]
+
+
+@pytest.mark.parametrize(
+    "markers", [*itertools.product(["", "slow"], ["", "long"], ["", "integration"])], ids=str
+)
+def test_every_combination_of_markers_belongs_to_one_target(markers: tuple[str, ...]) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    defaults = project["tool"]["pytest"]["ini_options"]["addopts"]
+    present = {name: name in markers for name in ("slow", "long", "integration")}
+    selecting = []
+    for target in ("test", "test-slow", "test-long", "test-integration"):
+        arguments = defaults + shlex.split(planned(target)[-1].partition(" pytest ")[2])
+        *_, expression = (value for option, value in itertools.pairwise(arguments) if option == "-m")
+        if eval(expression, present):
+            selecting.append(target)
+    assert len(selecting) == 1, selecting

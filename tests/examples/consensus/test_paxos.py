@@ -35,7 +35,7 @@ def test_one_value_is_chosen_for_each_slot_in_any_order_of_events():
     assert sum(len(Shuffle(seed).play().chosen) for seed in range(25)) > 100
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_value_is_chosen_for_each_slot_with_ten_thousand_seeds():
     for seed in range(10_000):
         Shuffle(seed).play()

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import psycopg
 import pymysql
+import pytest
 
 from tests.registry.servers import RealServer
 
@@ -172,5 +173,5 @@ class Mariadb(DatabaseServer):
         return f"mysql://test@/{name}?socket={quote(str(self._socket), safe='')}"
 
 
-SERVERS = {"postgresql": Postgresql, "mariadb": Mariadb}
-"""By the names of their fixtures."""
+SERVERS = [pytest.param(name, marks=pytest.mark.integration) for name in ("postgresql", "mariadb")]
+"""The names of the server fixtures, as test parameters."""

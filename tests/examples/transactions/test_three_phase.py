@@ -140,7 +140,7 @@ def test_a_partition_in_the_middle_of_pre_commit_splits_it(monkeypatch: pytest.M
     simulate(play)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.seeds(5)
 async def test_participants_agree_whatever_else_fails_while_the_coordinator_is_dead(
     simulation: Simulation,

@@ -204,6 +204,7 @@ def small_pages(path: str | Path) -> sqlite3.Connection:
     return connection
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "step", [499, pytest.param(1, marks=[pytest.mark.slow, pytest.mark.time_limit(600)])]
 )

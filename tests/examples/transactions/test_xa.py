@@ -21,7 +21,7 @@ from examples.transactions.database import postgresql as postgresql_module
 from examples.transactions.guard import Closed
 from examples.transactions.scheme import Action, Resource
 from examples.transactions.schemes.xa import Recovery, Xa, resource_manager, xa
-from tests.examples.transactions.database_servers import DatabaseServer, Mariadb, Postgresql
+from tests.examples.transactions.database_servers import SERVERS, DatabaseServer, Mariadb, Postgresql
 from tests.registry.servers import owned
 
 SCHEMA = [
@@ -82,7 +82,7 @@ async def stocked(url: str) -> AsyncIterator[ServerDatabase]:
     await database.close()
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
+@pytest.fixture(params=["sqlite", *SERVERS])
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """A new database of each kind."""
     if request.param == "sqlite":
@@ -194,7 +194,7 @@ def unprepared() -> Iterator[Postgresql]:
         yield server
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 async def test_postgresql_as_it_comes_is_told_what_it_needs(unprepared: Postgresql) -> None:
     async with stocked(unprepared.new_url()) as database:
         branch = Branch(database)

@@ -100,7 +100,7 @@ class Run:
         await self.place.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @virtual_time
 async def test_of_three_times_the_load_what_is_let_in_is_all_that_can_be_done_and_is_done_fast() -> None:
     limit = AdaptiveLimit()

@@ -144,6 +144,7 @@ async def test_a_stream_that_is_left_fails_or_was_none_gives_its_slot_back(
         await until(lambda: held() == 0)
 
 
+@pytest.mark.slow
 @each(COUNT_STREAMS)
 @pytest.mark.usefixtures("small_heap")
 @pytest.mark.usefixtures("small_heap")

@@ -266,6 +266,7 @@ def level_between(old: ModuleType, new: ModuleType) -> str:
     return "warning" if any(change.warning for change in changes) else "safe"
 
 
+@pytest.mark.one_loop
 @pytest.mark.parametrize("kind", HEADS)
 @pytest.mark.parametrize("change", CHANGES)
 async def test_the_check_says_what_happens_to_messages(

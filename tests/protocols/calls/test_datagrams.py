@@ -80,9 +80,9 @@ async def test_a_call_too_large_for_a_datagram_is_refused_with_the_mend(datagram
 
 async def test_first_calls_at_the_same_time_share_one_socket(datagrams: Datagrams) -> None:
     service, _, _, stub = datagrams
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     await asyncio.gather(*(stub.tell(str(number)) for number in range(10)))
-    assert len(os.listdir("/proc/self/fd")) == before + 1
+    assert len(os.listdir("/dev/fd")) == before + 1
     await service.diary.until("told", 10)
 
 

@@ -71,6 +71,7 @@ async def in_progress(stub: Parting, go_on: asyncio.Event, others: int = 0) -> l
     return tasks
 
 
+@pytest.mark.slow
 async def test_sigterm_with_a_thousand_calls_in_flight_loses_none() -> None:
     async with server_process() as (process, url), rpcfw.connect(url, timeout_s=None) as client:
         stub, go_on = client.stub(Parting), asyncio.Event()
@@ -106,6 +107,7 @@ async def test_when_the_server_is_killed_every_pending_call_fails_at_once() -> N
         assert in_flight(client) == 0
 
 
+@pytest.mark.slow
 async def test_a_client_finds_its_server_again_after_a_restart() -> None:
     options = ConnectionOptions(first_backoff_s=0.001, max_backoff_s=0.01)
     async with server_process() as (process, url), rpcfw.connect(url, options=options) as client:
@@ -146,6 +148,7 @@ os.wait()
 """
 
 
+@pytest.mark.slow
 async def test_a_client_used_after_a_fork_says_so() -> None:
     async with server_process() as (_, url):
         arguments = ("-c", FORKING, url)

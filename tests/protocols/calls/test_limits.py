@@ -313,7 +313,7 @@ async def _items(*sizes: int) -> AsyncIterator[bytes]:
 # ---------------------------------------------------------------------------------------------- counts
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_ten_thousand_open_streams_are_refused_beyond_the_limit(opened: Opened, memory: Any) -> None:
     shop = await opened()
     peer = await shop.peer()
@@ -357,7 +357,7 @@ async def test_connections_beyond_the_limit_are_refused_with_the_reason(opened: 
     await shop.place.connect(shop.server).stub(Contract).nothing()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("together", [True, False], ids=["in_one_read", "after_they_began"])
 async def test_rapid_resets_run_no_more_handlers_than_the_limit(
     opened: Opened, memory: Any, together: bool

@@ -132,6 +132,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 async def test_a_process_that_was_forked_by_a_handler_has_no_loop() -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-W", "ignore", "-c", FORKED, cwd=ROOT, stdout=asyncio.subprocess.PIPE

@@ -315,7 +315,7 @@ async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served
     assert connection_of(served.client) is connection
 
 
-@pytest.mark.slow_cases(but="uvloop-tcp")
+@pytest.mark.long_cases(but="uvloop-tcp")
 @pytest.mark.parametrize("side", ["client", "server"])
 async def test_links_closed_amid_much_traffic_make_no_complaint(served: Served, side: str) -> None:
     complaints: list[Any] = []

@@ -180,7 +180,7 @@ def test_errors_are_decoded_as_recorded() -> None:
 
 
 @pytest.mark.parametrize(("scene", "side"), SIDES)
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_stream_cut_at_any_byte_gives_the_same_frames(scene: str, side: str) -> None:
     data = bytes_of(load(scene), side)
     expected = list(joined(split(data)))

@@ -1,0 +1,79 @@
+"""Prepare a virtual environment: ``environment.py EXTRA [FOLDER]``.
+
+The script installs rpcfw in editable mode with an extra from pyproject.toml (``base`` for none), rebuilds the
+compiled core and compiles bytecode. It skips the steps that are up to date.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+if sys.version_info < (3, 11):  # noqa: UP036 - this script is the first to run on the user's Python
+    sys.exit("rpcfw requires Python 3.11 or later. Select one with: make PYTHON=python3.12 ...")
+
+import importlib.util
+import tomllib
+
+from programs import apt_install
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def succeeds(*command: str | Path, env: dict[str, str] | None = None) -> bool:
+    """Run a command in the repository, and return whether it succeeded."""
+    return subprocess.run(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, check=False).returncode == 0
+
+
+def create(folder: Path) -> None:
+    """Create the environment. Debian ships the module that this requires as a separate package."""
+    if importlib.util.find_spec("ensurepip") is None:
+        apt_install([f"python3.{sys.version_info.minor}-venv"])
+    if not succeeds(sys.executable, "-m", "venv", "--clear", folder):
+        sys.exit(f"Could not create {folder}")
+
+
+def install(python: Path, *requirements: str) -> bool:
+    """Install with uv, which is several times faster, or with pip if uv fails. Return whether it succeeded."""
+    pip, uv = (python, "-m", "pip"), python.with_name("uv")
+    if uv.exists() or succeeds(*pip, "install", "--quiet", "--only-binary=uv", "uv"):
+        settings = {"UV_SYSTEM_CERTS": "1"}
+        config = subprocess.run([*pip, "config", "list"], capture_output=True, text=True, check=False).stdout
+        if indexes := re.findall(r"(?m)^(?::env:|global|install)\.index-url='(.+)'$", config):
+            settings["UV_DEFAULT_INDEX"] = indexes[0]  # uv does not read pip's configuration
+        options = ("--quiet", "--compile-bytecode", "--python", python)
+        if succeeds(uv, "pip", "install", *options, *requirements, env={**settings, **os.environ}):
+            return True
+    print("uv failed; installing with pip", flush=True)
+    return succeeds(*pip, "install", "--quiet", *requirements)
+
+
+def main(extra: str, name: str = ".venv") -> None:
+    """Bring the environment up to date."""
+    folder = ROOT / name
+    python, stamp = folder / "bin/python", folder / f".installed-{extra}"
+    if not (python.exists() and python.with_name("pip").exists()):
+        create(folder)
+    project = (ROOT / "pyproject.toml").read_bytes()
+    if not stamp.exists() or stamp.read_bytes() != project:
+        target = "." if extra == "base" else f".[{extra}]"
+        print(f"Installing {target} into {name} ...", flush=True)
+        if not install(python, "--editable", target):
+            if extra != "bench":
+                sys.exit(f"Could not install {target}")
+            # Some of the other frameworks do not build everywhere. The benchmark runs without them.
+            for package in tomllib.loads(project.decode())["project"]["optional-dependencies"][extra]:
+                if not install(python, package):
+                    print(f"Continuing without {package}", flush=True)
+        stamp.write_bytes(project)
+    if not succeeds(python, ".ci/build_core.py"):
+        sys.exit("Could not compile the core. Set RPCFW_CORE=plain to use the pure-Python core.")
+    # With PYTHONDONTWRITEBYTECODE set, every process that a test starts would compile these again.
+    succeeds(python, "-m", "compileall", "-q", "rpcfw", "codegen", "examples")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,15 @@
+#!/bin/sh
+# Runs a sample of each simulation and fault run, as the second half of `make test-long`.
+set -eux
+make fuzz
+make sim SEEDS=60
+make sim-cluster SEEDS=100
+make sim-consensus sim-paxos SEEDS=200
+make sim-replication sim-transactions SEEDS=20
+make faults-cluster ROUNDS=2 KILLS=6
+make faults-consensus ROUNDS=4
+make faults-transactions ROUNDS=1
+make faults-coordinators FAILOVERS=4
+make elections KILLS=3 ARGS="--p50 1 --p99 2" # higher limits, because the machine may be busy
+make demo-consensus ARGS="--rest 0.5"
+make faults-registries ROUNDS=1 # last, because it needs etcd and Redis

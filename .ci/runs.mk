@@ -1,0 +1,63 @@
+# Simulations, fault runs and benchmarks. The Makefile includes this file.
+
+N ?= 100000
+SEEDS ?= 1000
+JOBS ?= 2
+KILLS ?= 50
+MINUTES ?= 10
+FAILOVERS ?= 100
+NODES ?= 3
+RESULTS ?= benchmarks/results/$(if $(QUICK),quick,latest).json
+
+RUN = $(BIN)/python -m
+SIM = $(RUN) rpcfw sim run --jobs $(JOBS)
+SCHEME_COUNT = $(if $(SCHEME),1,$$($(BIN)/python -c 'from examples.transactions.shop.servers import SHOPS; print(len(SHOPS))'))
+
+fuzz: env-test ## N=100000 mutated frames through the server's parser
+	@$(BIN)/python tests/fuzz/frames.py --frames $(N) $(ARGS)
+fuzz-core: env-test ## N=100000 mutated frames through the compiled core, with sanitizers and a leak check (needs gcc)
+	@.ci/fuzz-core.sh $(N) $(ARGS)
+
+sim: env-test ## calls on a simulated network with faults (SEEDS=1000, JOBS=2)
+	@$(SIM) tests/sim/contract.py:scenario --seeds $(SEEDS)
+sim-cluster: env-test ## a simulated cluster with crashes, partitions, pauses and clock drift (SEEDS)
+	@$(SIM) tests/sim/cluster.py:scenario --seeds $(SEEDS)
+sim-consensus: env-test ## Raft with faults: its core with SEEDS seeds, whole services with a tenth of them
+	@$(SIM) tests/sim/raft/scenario.py:scenario --seeds $(SEEDS) && $(SIM) tests/sim/raft/stack.py:scenario --seeds $$(( ($(SEEDS) + 9) / 10 ))
+sim-paxos: env-test ## Paxos with crashes, partitions and message loss (SEEDS)
+	@$(SIM) tests/sim/paxos/shuffle.py:scenario --seeds $(SEEDS)
+sim-replication: env-test ## master-slave failover and active-active replication (SEEDS)
+	@$(SIM) tests/sim/replication/master_slave.py:scenario --seeds $(SEEDS) && $(SIM) tests/sim/replication/active_active.py:scenario --seeds $(SEEDS)
+sim-transactions: env-test ## the shop with faults, with SEEDS seeds for each transaction scheme (SCHEME=tcc selects one)
+	@$(SIM) tests/sim/transactions/shop.py:scenario --seeds $$(( $(SEEDS) * $(SCHEME_COUNT) )) $(ARGS)
+sim-day: env-test ## check that memory does not grow in 24 simulated hours of calls and faults
+	@$(RUN) tests.sim.day
+
+faults-cluster: env-test ## restart (ROUNDS=20), kill (KILLS=50) and stop real servers under load
+	@$(RUN) tests.faults.cluster --rounds $(or $(ROUNDS),20) --kills $(KILLS) $(ARGS)
+faults-registries: servers env-test ## kill and restart registries under load (ROUNDS=3)
+	@$(RUN) tests.faults.registries --rounds $(or $(ROUNDS),3) $(ARGS)
+faults-consensus: env-test ## kill, stop and partition a replicated store (ROUNDS=50; HISTORY=out.jsonl saves the history)
+	@$(RUN) tests.faults.consensus --rounds $(or $(ROUNDS),50) $(if $(HISTORY),--history $(HISTORY)) $(ARGS)
+faults-transactions: env-test ## kill the shop's servers at each crash point (ROUNDS=3)
+	@$(RUN) tests.faults.transactions --rounds $(or $(ROUNDS),3) $(ARGS)
+faults-coordinators: env-test ## kill or stop the leader of three transaction coordinators (FAILOVERS=100)
+	@$(RUN) tests.faults.coordinators --failovers $(FAILOVERS) $(ARGS)
+elections: env-test ## kill a Raft leader (KILLS=50) and measure the time until the next write
+	@$(RUN) tests.faults.elections --kills $(KILLS) $(ARGS)
+soak: env-test ## check that memory does not grow in real processes under load (MINUTES=10)
+	@$(RUN) tests.faults.soak --minutes $(MINUTES)
+
+demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed and partitioned
+	@$(RUN) examples.consensus.demo --nodes $(NODES) $(ARGS)
+demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
+	@$(RUN) examples.transactions.demo $(ARGS)
+
+bench: bench-programs env-test env-bench ## compare rpcfw with other frameworks in 10 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json)
+	@$(RUN) benchmarks --json $(RESULTS) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
+bench-consensus: env-test env-bench ## replicated writes per second with rpcfw.raft and with PySyncObj
+	@$(RUN) benchmarks.consensus $(ARGS)
+bench-transactions: env-test ## the cost of each transaction scheme
+	@$(RUN) examples.transactions.demo --bench --seconds 5 $(ARGS)
+bench-programs: # optional: the report names the missing programs
+	-@$(PYTHON) .ci/programs.py benchmark
