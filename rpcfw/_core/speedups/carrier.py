@@ -64,7 +64,9 @@ def list_current_task() -> None:
     """Have `asyncio.all_tasks()` find the current task, be it a carrier whose handler has not waited.
 
     It asks weak references for the tasks; this is one to whichever task is the current one. To register each carrier
-    for its handler's time would take 0.3 µs of every call.
+    for its handler's time would take 0.3 µs of every call. Python 3.14 has no such references, and registering is
+    cheap there, so `requests.h` does that instead.
     """
-    name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
-    getattr(asyncio.tasks, name).data.add(_current_task)
+    if sys.version_info < (3, 14):
+        name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
+        getattr(asyncio.tasks, name).data.add(_current_task)

@@ -28,6 +28,12 @@ static int relay_hide(Relay *self) {
     return self->weak < 0 ? -1 : 0;
 }
 
+static int relay_show(Relay *self) {
+    if (self->hidden && done(PyObject_CallOneArg(register_task, self->task)) < 0) return -1;
+    self->hidden = 0;
+    return 0;
+}
+
 /* The carrier for the next handler. Its owner is the caller now. */
 static Relay *method_relay(Method *self, PyObject *loop) {
     Relay *relay = self->idle;
@@ -201,8 +207,7 @@ static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyOb
     relay->awaitable = Py_NewRef(awaitable);
     relay->served = (Served *)Py_NewRef((PyObject *)served);
     relay->yielded = yielded;
-    if (relay->hidden && done(PyObject_CallOneArg(register_task, relay->task)) < 0) return -1;
-    relay->hidden = 0;
+    if (relay_show(relay) < 0) return -1;
     if (relay->wakeup == NULL) return relay_hold(relay); /* its first step is yet to come */
     relay->at_once = 1;
     int status = relay_wake(relay);
@@ -364,6 +369,9 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
     PyObject_GC_Track(served);
     served->counter = (CallCounts *)Py_XNewRef(counter);
     if ((relay = method_relay(method, self->loop)) == NULL) goto end;
+#if PY_VERSION_HEX >= 0x030E0000 /* asyncio keeps its tasks in a linked list, so registering one is cheap */
+    if (relay_show(relay) < 0) goto end;
+#endif
     self->last = served->heard_at = self->session->heard_at;
     if (done(call2(enter_task, self->loop, relay->task)) < 0) {
         PyErr_Clear(); /* a task is running that has made us read */
