@@ -2,6 +2,9 @@
 
 Login rules, transaction schemes and HTTP verbs are markers. This module attaches and collects them. Their meaning is
 defined by the code that reads them from a `MethodSpec`.
+
+A marker is stored on the object that it decorates, and in the `_Record` of the class body that applies it. The record
+keeps the marker if a decorator or a mock hides that object.
 """
 
 from __future__ import annotations
@@ -9,16 +12,18 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
+import sys
+import weakref
 from collections.abc import Callable, Iterable, Sequence
-from types import FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType
 from typing import Any, ClassVar, TypeVar, dataclass_transform
 
-from rpcfw._core.interface.marked_defs import remember, remembered
 from rpcfw._core.interface.wrappers import wrapped_by
 from rpcfw.errors import InterfaceError
 
 SERVICE_ATTRIBUTE = "__rpcfw_service__"
 _ATTRIBUTE = "__rpcfw_markers__"
+_RECORD = "__rpcfw_marked__"
 
 T = TypeVar("T", bound=Callable[..., Any])
 
@@ -74,8 +79,8 @@ class Marker:
             raise InterfaceError(
                 f"{self!r} stands above {marked!r}; put it above a method or a class"
             ) from None
-        if not isinstance(target, type):
-            remember(self, target)
+        if not isinstance(target, type) and (body := _class_body(sys._getframe(1))) is not None:
+            body.setdefault(_RECORD, _Record()).applied.append((self, target))
         return marked
 
     def described(self) -> dict[str, Any]:
@@ -88,6 +93,33 @@ class Marker:
                 "change the field, or declare the marker without schema_name="
             ) from None
         return {"name": self.schema_name, "values": values}
+
+
+class _Record:
+    """The markers that a class body applies, by method name."""
+
+    def __init__(self) -> None:
+        self.applied: list[tuple[Marker, Any]] = []
+        self.by_name: dict[str, tuple[Marker, ...]] = {}
+        self.unplaced: list[tuple[Marker, Any]] = []
+        """Markers that require a middleware and whose method is unknown, each with the object that it marks."""
+
+    def __set_name__(self, cls: type, name: str) -> None:
+        _records[cls] = self
+        # The attribute lets `dataclass(slots=True)` copy the record to its new class. A protocol would require it.
+        if any(base.__name__ == "Protocol" for base in cls.__bases__):
+            delattr(cls, name)
+        while self.applied:
+            marker, marked = self.applied.pop()
+            assigned = {attribute for attribute, each in vars(cls).items() if each is marked}
+            attributes = {*assigned, _attribute_of(cls, marked)} - {""}
+            for attribute in attributes:
+                self.by_name[attribute] = (*self.by_name.get(attribute, ()), marker)
+            if marker.middleware and not attributes:
+                self.unplaced.append((marker, marked))
+
+
+_records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
@@ -173,23 +205,55 @@ def _own(marked: Any) -> tuple[Marker, ...]:
 
 
 def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
-    """The markers of a method, also below decorators without `functools.wraps`: a lost rule would let everybody in."""
+    """Return the markers of a method and its wrappers. Raises InterfaceError if a marker may have been lost."""
     found = _own(vars(cls)[attribute])
     layers = _layers(cls, attribute)
-    if not layers:
-        return found + tuple(marker for marker in remembered(cls, attribute) if marker not in found)
-    for layer in layers:
-        found += tuple(marker for marker in _own(layer) if not any(marker is known for known in found))
+    levels = [_own(layer) for layer in layers]
+    if not layers and (record := _records.get(cls)):
+        for marker, marked in record.unplaced:
+            if not any(_wraps(each, marked) for each in vars(cls).values() if each is not record):
+                raise InterfaceError(
+                    f"cannot determine whether {marker!r} applies to {cls.__qualname__}.{attribute}, because a "
+                    "decorator or a mock hides the marked function; place the marker directly above the `def`"
+                )
+        levels = [record.by_name.get(attribute, ())]
+    for level in levels:
+        found += tuple(marker for marker in level if not any(marker is known for known in found))
     return found
 
 
 def _layers(cls: type, attribute: str) -> tuple[Any, ...]:
-    """The wrappers of a method down to its ``def`` in this class, and that function. Empty if there is no ``def``."""
-    qualname = f"{cls.__qualname__}.{attribute}"
-    for layers in wrapped_by(vars(cls)[attribute]):
-        if type(layers[-1]) is FunctionType and layers[-1].__code__.co_qualname == qualname:
-            return layers
-    return ()
+    """Return a method's wrappers and the function of its ``def`` in this class, or () if they do not lead to it."""
+    chains = wrapped_by(vars(cls).get(attribute))
+    return next((layers for layers in chains if _def_name(cls, layers[-1]) == attribute), ())
+
+
+def _def_name(cls: type, function: Any) -> str:
+    """Return the name of a function's ``def`` if that is in the body of this class, otherwise ""."""
+    qualname = function.__code__.co_qualname if type(function) is FunctionType else ""
+    owner, _, name = qualname.rpartition(".")
+    return name if owner == cls.__qualname__ else ""
+
+
+def _attribute_of(cls: type, marked: Any) -> str:
+    """Return the name of the ``def`` that a marked object decorates, or "" if there is none in this class."""
+    for layers in wrapped_by(marked):
+        name = _def_name(cls, layers[-1])
+        # The object may also refer to another method, as in `preview = public(cached(count))`.
+        if name in vars(cls) and (not _layers(cls, name) or _wraps(vars(cls)[name], marked)):
+            return name
+    return ""
+
+
+def _wraps(method: Any, function: Any) -> bool:
+    return any(layers[-1] is function for layers in wrapped_by(method))
+
+
+def _class_body(frame: FrameType | None) -> dict[str, Any] | None:
+    """Return the namespace of the class body that applies a marker, directly or through a decorator."""
+    while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        frame = frame.f_back
+    return frame.f_locals if frame is not None and "__qualname__" in frame.f_locals else None
 
 
 def _nearest(levels: Iterable[tuple[Marker, ...]]) -> tuple[Marker, ...]:

@@ -1,49 +1,66 @@
-"""Finds the functions behind a decorated method, also where decorators do not use `functools.wraps`.
+"""Finds the functions that a method wraps, also if its decorators do not use `functools.wraps`.
 
-A decorator has to keep the function somewhere: in a closure, an attribute, a container or a global. This module follows
-those references, and runs none of the objects' code. `markers` decides what the functions mean.
+Only attributes that Python code can read are followed. No property or `__getattr__` is called.
 """
 
 from __future__ import annotations
 
-import gc
+import contextlib
 from collections import deque
 from collections.abc import Iterator
-from types import FunctionType, MethodType, ModuleType
+from types import (
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any
 
 _MAX_OBJECTS = 5000
-"""A decorator may refer to a logger or a cache, and through these to the whole program."""
+"""Limits the search, as a decorator may refer to a logger or a large cache."""
+_LEAVES = (type, ModuleType, str, bytes, int, float, type(None))
+_GETTERS = ("__dict__", "__wrapped__", "cell_contents")
 
 
 def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any, ...]]:
-    """Each function or descriptor that an object refers to, nearest first, after those that lead to it."""
+    """Yield the chain of wrappers from an object to each callable or descriptor that it refers to, shortest first."""
     seen = {id(outermost), id(not_through)}
     waiting: deque[tuple[Any, tuple[Any, ...]]] = deque([(outermost, ())])
     while waiting:
         holder, layers = waiting.popleft()
-        if hasattr(type(holder), "__get__"):  # only descriptors can be methods
+        if callable(holder) or hasattr(type(holder), "__get__"):
             layers = (*layers, holder)
             yield layers
         for held in _held_by(holder):
-            if len(seen) < _MAX_OBJECTS and id(held) not in seen and _may_hold_a_function(held):
+            if len(seen) < _MAX_OBJECTS and id(held) not in seen and not issubclass(type(held), _LEAVES):
                 seen.add(id(held))
                 waiting.append((held, layers))
 
 
 def _held_by(holder: Any) -> list[Any]:
-    if type(holder) is MethodType:
+    """Return the variables of a function, the items of a container, or the attributes of an object."""
+    kind: Any = type(holder)
+    if kind is MethodType:
         return [holder.__func__]
-    if type(holder) is not FunctionType:
-        return gc.get_referents(holder)
-    return [
-        *gc.get_referents(*holder.__closure__ or ()),
-        *vars(holder).values(),
-        holder.__defaults__,
-        holder.__kwdefaults__,
-        *map(holder.__globals__.get, holder.__code__.co_names),
-    ]
-
-
-def _may_hold_a_function(held: Any) -> bool:
-    return gc.is_tracked(held) and not issubclass(type(held), type | ModuleType)
+    if kind is FunctionType:
+        if (
+            holder.__name__ == "__annotate__"
+        ):  # Python 3.14 creates it, and it refers to all methods of its class
+            return []
+        named = map(holder.__globals__.get, holder.__code__.co_names)
+        return [*(holder.__closure__ or ()), vars(holder), holder.__defaults__, holder.__kwdefaults__, *named]
+    held: list[Any] = []
+    for cls in kind.__mro__:
+        if cls in (dict, MappingProxyType):
+            held += cls.values(holder)
+        elif cls in (list, tuple, set, frozenset, deque):
+            held += cls.__iter__(holder)
+        for name, slot in vars(cls).items():
+            if type(slot) is MemberDescriptorType or (
+                type(slot) is GetSetDescriptorType and name in _GETTERS
+            ):
+                with contextlib.suppress(AttributeError, ValueError):  # the slot is empty
+                    held.append(slot.__get__(holder))
+    return held

@@ -1,9 +1,10 @@
 """Markers: decorators of users that leave data on methods."""
 
+import dataclasses
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, runtime_checkable
 from unittest import mock
 
 import pytest
@@ -448,19 +449,143 @@ async def test_a_hidden_method_does_not_get_the_rule_of_another_that_is_made_fro
         assert await refuses_eve(rpcfw_memory, Shop())
 
 
-def test_a_hidden_rule_is_not_guessed_where_classes_of_one_name_have_different_ones():
+@pytest.mark.parametrize("decorator", [without_wraps, in_a_class])
+def test_each_class_from_a_factory_has_its_own_rule(decorator):
     def shop_for(role):
         class Shop(Counting):
-            @in_a_class
+            @decorator
             @requires(role)
             async def count(self) -> int:
                 return 1
 
         return Shop
 
-    for_admins, _ = shop_for("admin"), shop_for("clerk")
-    with pytest.raises(rpcfw.InterfaceError, match=r"the markers of .*Shop\.count are not known"):
-        rpcfw.serve(for_admins(), middleware=[Login(lambda call: Principal("eve"))])
+    shops = {role: shop_for(role) for role in ("admin", "clerk")}
+    for role, shop in shops.items():
+        assert served_markers(shop) == (requires(role),)
+
+
+def served_markers(cls):
+    (spec,) = rpcfw.serve(cls(), middleware=[Login(lambda call: Principal("eve"))]).specs
+    return spec.methods["count"].markers
+
+
+class InSlot:
+    __slots__ = ("__dict__", "function")
+    __init__, __get__, __call__ = AsObject.__init__, AsObject.__get__, AsObject.__call__
+
+
+@pytest.mark.parametrize("outer", [without_wraps, in_a_class])
+@pytest.mark.parametrize(
+    "inner", [without_wraps, in_a_helper, in_a_global, InSlot, functools.partial, functools.cache]
+)
+def test_a_rule_between_two_decorators_is_kept(outer, inner):
+    def admin_only(function):
+        return requires("admin")(function)
+
+    @dataclasses.dataclass(slots=True)
+    class Shop(Counting):
+        @outer
+        @admin_only
+        @inner
+        async def count(self) -> int:
+            return 1
+
+    assert served_markers(Shop) == (requires("admin"),)
+    with mock.patch.object(Shop, "count", return_value=5):
+        assert served_markers(Shop) == (requires("admin"),)
+
+
+@pytest.mark.parametrize("outer", [in_a_class, timed])
+def test_a_rule_that_is_hidden_from_both_sides_is_an_error(outer):
+    class Shop(Counting):
+        @outer
+        @requires("admin")
+        @in_a_class
+        async def count(self) -> int:
+            return 1
+
+    if outer is timed:
+        Shop.count = mock.Mock()
+    with pytest.raises(rpcfw.InterfaceError, match=r"whether @requires\('admin'\) applies to .*Shop\.count"):
+        served_markers(Shop)
+
+
+def test_a_mocked_method_does_not_get_the_rule_of_its_alias():
+    class Shop(Counting):
+        async def count(self) -> int:
+            return 1
+
+        preview = public(without_wraps(count))
+
+    with mock.patch.object(Shop, "count", return_value=5):
+        assert served_markers(Shop) == ()
+
+
+def test_a_mock_of_an_assigned_method_has_its_rule():
+    class Shop(Counting):
+        count = requires("clerk")(lambda self: 1)
+
+    with mock.patch.object(Shop, "count", return_value=5):
+        assert served_markers(Shop) == (requires("clerk"),)
+
+
+def test_a_decorator_may_refer_to_another_method():
+    def with_fallback(fallback):
+        return lambda function: lambda self: function(self) or fallback(self)
+
+    class Shop(Counting):
+        def _zero(self) -> int:
+            return 0
+
+        @requires("admin")
+        @with_fallback(_zero)
+        def count(self) -> int:
+            return 1
+
+    with mock.patch.object(Shop, "count", return_value=5):
+        assert served_markers(Shop) == (requires("admin"),)
+
+
+def test_an_assigned_method_may_be_next_to_marked_ones():
+    class Shop(Counting):
+        @requires("admin")
+        async def place(self, sku: str) -> int:
+            return 0
+
+        def _stock(self) -> int:
+            return 1
+
+        count = functools.cache(_stock)
+
+    assert served_markers(Shop) == ()
+
+
+def test_a_rule_that_is_added_to_a_finished_class_is_kept():
+    class Shop(Counting):
+        async def count(self) -> int:
+            return 1
+
+    Shop.count = without_wraps(requires("admin")(timed(Shop.count)))
+    assert served_markers(Shop) == (requires("admin"),)
+
+
+@pytest.mark.parametrize("decorator", [in_a_helper, in_a_global, InSlot])
+def test_an_assigned_method_is_checked_wherever_it_keeps_the_function(decorator):
+    class Shop(Counting):
+        count = decorator(Counting._count)
+
+    with pytest.raises(rpcfw.InterfaceError, match="count is made from a function with"):
+        served_markers(Shop)
+
+
+def test_a_marker_adds_no_member_to_a_protocol():
+    @runtime_checkable
+    class Counter(Protocol):
+        @audited
+        async def count(self) -> int: ...
+
+    assert isinstance(Books(), Counter)
 
 
 async def test_the_rule_of_an_implementation_holds_during_its_mock_and_after_it(rpcfw_memory):
