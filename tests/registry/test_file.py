@@ -147,7 +147,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not known here"),
         ("s.toml", '[services."a"]\nversion = 2\n', "line 2: a: version 2 must be a text"),
         ("s.toml", '[services]\n"a" = "tcp://x:1"\n', "line 2: a: 'tcp://x:1' must be a list of URLs"),
-        ("s.json", '{"services":' * 50_000, "values are nested too deeply"),
+        pytest.param("s.json", "[" * 1_000_000, "values are nested too deeply", id="nested"),
         ("s.toml", "\n\nx = '\xff'", "line 3: not UTF-8: x = '\\xff'; save it as UTF-8"),
         (
             "s.toml",

@@ -37,20 +37,17 @@ def folder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 @pytest.fixture
-def loops(request: pytest.FixtureRequest) -> Iterator[None]:
-    """What `asyncio.run` runs on."""
-    before = asyncio.get_event_loop_policy()
-    asyncio.set_event_loop_policy(request.param())
-    yield
-    asyncio.set_event_loop_policy(before)
+def loops(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Select the event loop that `asyncio.run` creates."""
+    monkeypatch.setattr(asyncio.events, "new_event_loop", request.param)
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # an old name may say that there is a newer one
 @pytest.mark.parametrize(
     "loops",
     [
-        pytest.param(asyncio.DefaultEventLoopPolicy, id="asyncio"),
-        pytest.param(uvloop.EventLoopPolicy, id="uvloop", marks=pytest.mark.slow),
+        pytest.param(asyncio.new_event_loop, id="asyncio"),
+        pytest.param(uvloop.new_event_loop, id="uvloop", marks=pytest.mark.slow),
     ],
     indirect=True,
 )

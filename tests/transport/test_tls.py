@@ -514,7 +514,7 @@ def test_an_alert_while_a_connection_is_closed_does_not_end_another(server: TlsC
     with pytest.raises(ssl.SSLWantReadError):
         closing.unwrap()
     sent.write(sent.read()[:-8] + bytes(8))
-    with pytest.raises(ssl.SSLError, match="BAD_RECORD_MAC"):
+    with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):  # OpenSSL versions differ
         peer.read(1)
     with contextlib.suppress(ssl.SSLError):
         closing.unwrap()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import select
 import shutil
 import signal
 import socket
@@ -28,10 +27,15 @@ _PLACES = os.pathsep.join(
 
 def stand_still(pid: int) -> None:
     """Stop a process, and wait until none of its threads runs: one may answer yet when the signal has been sent."""
-    os.kill(pid, signal.SIGSTOP)
+    _signal_and_wait(pid, signal.SIGSTOP, "TZ")
+
+
+def _signal_and_wait(pid: int, number: int, states: str) -> None:
+    """Send a signal, and wait until all threads of the process are in one of these states."""
+    os.kill(pid, number)
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
-            while (thread / "stat").read_text().rpartition(")")[2].split()[0] not in "TZ":
+            while (thread / "stat").read_text().rpartition(")")[2].split()[0] not in states:
                 os.sched_yield()
 
 
@@ -68,10 +72,7 @@ class DatabaseServer(RealServer):
             stand_still(self._process.pid)  # it has no further children
             for child in self._children():
                 with contextlib.suppress(ProcessLookupError):
-                    ending = os.pidfd_open(child)
-                    os.kill(child, signal.SIGKILL)
-                    select.select([ending], [], [])  # its memory is free then, which the next server wants
-                    os.close(ending)
+                    _signal_and_wait(child, signal.SIGKILL, "Z")  # the next server needs its shared memory
         super().kill()
 
     @contextlib.contextmanager
