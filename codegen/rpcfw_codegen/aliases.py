@@ -12,6 +12,7 @@ import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from rpcfw._core.hints import annotations_of
 from rpcfw_codegen.import_paths import assigned_at, globals_of
 from rpcfw_codegen.names import Origin
 
@@ -25,7 +26,8 @@ class Alias(NamedTuple):
 
 def aliases_in(function: Any, parameter: str) -> list[Alias]:
     """The public aliases in the annotation of a parameter, or of "return"."""
-    written = getattr(function, "__annotations__", {}).get(parameter)
+    written = annotations_of(function).get(parameter)
+    written = getattr(written, "__forward_arg__", written)
     module = getattr(function, "__module__", "")
     names = globals_of(module)
     found = _named(written, module, names) if isinstance(written, str) else _held(written, module, names)

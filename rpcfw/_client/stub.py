@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import inspect
 import math
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -20,6 +19,7 @@ from rpcfw._core import speedups as core
 from rpcfw._core.call import Call, Handler, check_timeout, serving
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
+from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges, add_metadata
 from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
@@ -216,7 +216,7 @@ def _stub_class(interface: type) -> type[Stub]:
             call: Any = _method(method)
             # For help(). Early releases of Python 3.11 fail to give the signature of a mock.
             with contextlib.suppress(TypeError):
-                call.__signature__ = inspect.signature(getattr(each.interface, method.attribute))
+                call.__signature__ = signature_of(getattr(each.interface, method.attribute))
             methods[method.attribute] = call
     return type(f"{interface.__name__}Stub", (Stub,), {"service": spec, "__doc__": spec.doc, **methods})
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
+from rpcfw._core.hints import signature_of
 from rpcfw._core.text.module_files import is_path, make_importable
 from rpcfw.testing._loop.virtual import steady_garbage
 from rpcfw.testing._simulation import Simulation
@@ -89,7 +90,7 @@ def find(target: str) -> Scenario:
             f"{where} has no {name!r}; " + (f"it has {known}" if known else "it has no scenario at all")
         )
     try:
-        inspect.signature(scenario).bind(None)
+        signature_of(scenario).bind(None)
     except (TypeError, ValueError):
         raise ScenarioError(
             f"{target} is no scenario: write it as `async def {name}(simulation: Simulation) -> None`"
@@ -146,7 +147,7 @@ def _fits(value: Any, module: ModuleType) -> bool:
     """Whether this looks like a scenario, and is defined in that module."""
     if not inspect.iscoroutinefunction(value) or value.__module__ != module.__name__:
         return False
-    return len(inspect.signature(value).parameters) == 1
+    return len(signature_of(value).parameters) == 1
 
 
 def _import(where: str) -> ModuleType:

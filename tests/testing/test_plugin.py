@@ -126,6 +126,11 @@ async def test_fails(simulation):
     result.stdout.fnmatch_lines(["faults:", "1 s  pause  orders  for 2 s", "*orders pause"])
 
 
+def test_the_annotations_of_a_test_are_not_evaluated(session: Session) -> None:
+    annotation = "Simulation" if sys.version_info >= (3, 14) else "'Simulation'"
+    session(f"async def test_it(simulation: {annotation}): ...").assert_outcomes(passed=1)
+
+
 @pytest.mark.slow
 def test_a_plain_test_that_is_marked_runs_the_simulation_itself(session: Session) -> None:
     result = session(

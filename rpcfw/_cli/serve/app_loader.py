@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
 from rpcfw._cli.serve.module_server import dropped_settings, server_of
+from rpcfw._core.hints import signature_of
 from rpcfw._core.interface import spec_of
 from rpcfw._core.text.module_files import is_path, make_importable
 from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
@@ -242,7 +243,7 @@ async def _made(factory: Any) -> tuple[Any, bool]:
     not async.
     """
     try:
-        inspect.signature(factory).bind()
+        signature_of(factory).bind()
     except TypeError as error:
         message = f"{_name(factory)} cannot be called without arguments: {error}; name a factory that can"
         raise CommandError(message, Exit.USAGE) from None
@@ -269,7 +270,7 @@ def _instance(thing: Any) -> Any:
     if getattr(thing, "_is_protocol", False) or inspect.isabstract(thing):
         raise CommandError(f"{_name(thing)} is an interface; name a class that implements it", Exit.USAGE)
     try:
-        inspect.signature(thing).bind()
+        signature_of(thing).bind()
     except TypeError as error:
         message = f"{_name(thing)} cannot be made without arguments: {error}; name a function that makes one"
         raise CommandError(message, Exit.USAGE) from None

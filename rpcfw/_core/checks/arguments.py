@@ -15,6 +15,8 @@ from numbers import Real
 from types import CodeType, FunctionType
 from typing import ParamSpec, TypeVar
 
+from rpcfw._core.hints import signature_of
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -72,7 +74,7 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
             f"{name}={shown(value)} makes objects without a method {method}(): write {name}={example}"
         )
     try:
-        signature = inspect.signature(value)
+        signature = signature_of(value)
     except (TypeError, ValueError):  # some functions written in C have no signature
         return
     try:
@@ -95,7 +97,7 @@ def check_instance(value: object, name: str, kind: type, example: str) -> None:
 
 def explains_names(function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function so that its TypeError for an unknown keyword argument suggests the right one."""
-    known = [name for name, p in inspect.signature(function).parameters.items() if p.kind is p.KEYWORD_ONLY]
+    known = [name for name, p in signature_of(function).parameters.items() if p.kind is p.KEYWORD_ONLY]
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -199,7 +201,7 @@ def _as_code(value: object) -> str:
         name: str = getattr(value, "__name__", None) or f"{type(value).__name__}(...)"
         return name
     try:
-        parameters = inspect.signature(value).parameters.values()
+        parameters = signature_of(value).parameters.values()
     except (TypeError, ValueError):
         return f"{value.__name__}(...)"
     needed = [

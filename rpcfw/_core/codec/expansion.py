@@ -17,7 +17,7 @@ from typing import Any, get_origin
 import msgspec
 
 from rpcfw._core.codec.structure import Sort, is_union, parts_of, sort_of
-from rpcfw._core.hints import aliased, class_hints, is_alias, rebuilt
+from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, rebuilt, set_annotations
 from rpcfw._core.hints import parts_of as parts_in
 
 _MOST_SPELLED_OUT = 64
@@ -135,11 +135,11 @@ def _without_aliases(declared: Any) -> Iterator[None]:
             if sort_of(cls) in _READ_BY_MSGSPEC:
                 hints = class_hints(cls, getattr(cls, "__parameters__", ()))
                 spelled_out[cls] = {name: expanded(hint) for name, hint in hints.items()}
-        written = {cls: cls.__annotations__ for cls in spelled_out}
+        written = {cls: annotations_of(cls) for cls in spelled_out}
         try:
             for cls, hints in spelled_out.items():
-                cls.__annotations__ = hints
+                set_annotations(cls, hints)
             yield
         finally:
             for cls, hints in written.items():
-                cls.__annotations__ = hints
+                set_annotations(cls, hints)

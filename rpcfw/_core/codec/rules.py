@@ -123,7 +123,7 @@ def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
     """The metadata of all Annotated in a type. The fields of a class are included only if pydantic reads the class
     itself.
 
-    `around` are the aliases that contain the type.
+    `around` are the aliases and classes that contain the type.
     """
     while isinstance(declared, NewType) or is_alias(declared):
         if declared in around:
@@ -133,9 +133,9 @@ def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
     if get_origin(declared) is Annotated:
         yield from declared.__metadata__
         declared = get_args(declared)[0]
-    if sort_of(declared) in ("typed dict", "named tuple"):
+    if sort_of(declared) in ("typed dict", "named tuple") and declared not in around:
         for field in fields_of(declared):
-            yield from _notes(field.type, around)
+            yield from _notes(field.type, (*around, declared))
     for part in get_args(declared):
         yield from _notes(part, around)
 

@@ -13,6 +13,7 @@ from rpcfw._core.hints.annotations import (
 from rpcfw._core.hints.deferred import import_deferred
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation
 from rpcfw._core.hints.variables import Bindings, class_bindings, parts_of, rebuilt, substitute
+from rpcfw._core.hints.written import annotations_of, set_annotations, signature_of
 
 __all__ = [
     "ARRAYS",
@@ -23,6 +24,7 @@ __all__ = [
     "Namespace",
     "UnresolvedAnnotation",
     "aliased",
+    "annotations_of",
     "class_bindings",
     "class_hints",
     "function_hints",
@@ -31,5 +33,7 @@ __all__ = [
     "namespace_of",
     "parts_of",
     "rebuilt",
+    "set_annotations",
+    "signature_of",
     "substitute",
 ]

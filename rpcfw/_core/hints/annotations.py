@@ -17,6 +17,7 @@ from typing import Any, Final, get_origin
 
 from rpcfw._core.hints.scope import Namespace, Scope
 from rpcfw._core.hints.variables import Bindings, class_bindings, completed, substitute
+from rpcfw._core.hints.written import annotations_of, set_annotations
 
 NO_NAMES: Final[Namespace] = MappingProxyType({})
 
@@ -40,7 +41,7 @@ def function_hints(function: Callable[..., Any], namespace: Namespace, bindings:
     inner: Any = inspect.unwrap(function)
     scope = Scope(inner, inner.__globals__, namespace)
     return {
-        name: completed(substitute(hint, bindings)) for name, hint in scope.resolve(function.__annotations__)
+        name: completed(substitute(hint, bindings)) for name, hint in scope.resolve(annotations_of(function))
     }
 
 
@@ -82,7 +83,7 @@ def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
     """The classes that define the fields of a class, each with its own annotations."""
     if not typing.is_typeddict(cls):
         for definer in reversed(cls.__mro__):
-            yield definer, inspect.get_annotations(definer)
+            yield definer, annotations_of(definer)
         return
     # A TypedDict does not have its bases in its mro, but it has copies of their annotations.
     inherited: list[Mapping[str, Any]] = []
@@ -90,10 +91,11 @@ def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
         origin = get_origin(parent) or parent
         if typing.is_typeddict(origin):
             yield from _definitions(origin)
-            inherited += [origin.__annotations__, _as_written.get(origin, {})]
-    written = _as_written.get(cls, cls.__annotations__)
+            inherited += [annotations_of(origin), _as_written.get(origin, {})]
+    current = annotations_of(cls)
+    written = _as_written.get(cls, current)
     own = [name for name in written if all(fields.get(name) is not written[name] for fields in inherited)]
-    yield cls, {name: cls.__annotations__[name] for name in own}
+    yield cls, {name: current[name] for name in own}
 
 
 _as_written: MutableMapping[type, Mapping[str, Any]] = weakref.WeakKeyDictionary()
@@ -102,8 +104,9 @@ _as_written: MutableMapping[type, Mapping[str, Any]] = weakref.WeakKeyDictionary
 
 def _keep(cls: type, resolved: Mapping[str, Any]) -> None:
     """Replace annotations of a class by resolved ones."""
-    _as_written.setdefault(cls, cls.__annotations__)
-    cls.__annotations__ = {**cls.__annotations__, **resolved}
+    current = annotations_of(cls)
+    _as_written.setdefault(cls, current)
+    set_annotations(cls, {**current, **resolved})
 
 
 ARRAYS: tuple[Any, ...] = (

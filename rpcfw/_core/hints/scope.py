@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import typing
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -78,4 +79,5 @@ def _shown(annotation: Any) -> str:
     text: str = (
         annotation if isinstance(annotation, str) else getattr(annotation, "__forward_arg__", str(annotation))
     )
+    text = re.sub(r"ForwardRef\('([^']*)'[^)]*\)", r"\1", text)
     return "`" + text.strip("'\"") + "`"

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any
 
+from rpcfw._core.hints import signature_of
 from rpcfw._core.interface.spec import REQUIRED, MethodSpec
 
 
@@ -20,8 +21,8 @@ def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
     if _has_same_names(function, method):
         return ""
     try:
-        shown = inspect.signature(function, follow_wrapped=False)
-        decorated = inspect.signature(function)
+        shown = signature_of(function, follow_wrapped=False)
+        decorated = signature_of(function)
     except (TypeError, ValueError):  # some functions in C have no signature
         return ""
     try:
@@ -34,7 +35,7 @@ def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
             problem, shown = _misplaced(decorated, method), decorated
     if not problem:
         return ""
-    declared = _names(_signature_of(method))
+    declared = _names(_declared_signature(method))
     return (
         f"{_names(shown)} does not take the arguments of {method.service}.{method.attribute}{declared}: {problem}; "
         f"write {method.attribute}{declared}"
@@ -66,7 +67,7 @@ def _misplaced(signature: inspect.Signature, method: MethodSpec) -> str:
     return ""
 
 
-def _signature_of(method: MethodSpec) -> inspect.Signature:
+def _declared_signature(method: MethodSpec) -> inspect.Signature:
     return inspect.Signature(
         [
             inspect.Parameter(

@@ -13,7 +13,7 @@ import re
 from types import FunctionType
 from typing import Annotated, Any, get_args, get_origin
 
-from rpcfw._core.hints import Bindings, Namespace, UnresolvedAnnotation, function_hints
+from rpcfw._core.hints import Bindings, Namespace, UnresolvedAnnotation, function_hints, signature_of
 from rpcfw._core.interface.decorated import blocking_of, is_async
 from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
@@ -109,7 +109,7 @@ def _hints(declared: Declaration) -> dict[str, Any]:
 
 
 def _parameters(declared: Declaration) -> list[inspect.Parameter]:
-    parameters = list(inspect.signature(declared.function).parameters.values())
+    parameters = list(signature_of(declared.function).parameters.values())
     is_wrapper = declared.function.__name__ != declared.attribute
     if is_wrapper and any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
         raise declared.fault(

@@ -210,11 +210,11 @@ def _makes_its_own(item: pytest.Function) -> bool:
 def _takes(item: pytest.Function, name: str) -> bool:
     """Whether a test has a fixture of this name as a parameter, and it is this plugin's."""
     fixtures = item._fixtureinfo
-    return (
-        name in fixtures.argnames
-        and _is_ours(fixtures.name2fixturedefs.get(name))
-        and name in inspect.signature(_test_of(item)).parameters
-    )
+    if name not in fixtures.argnames or not _is_ours(fixtures.name2fixturedefs.get(name)):
+        return False
+    from rpcfw._core.hints import signature_of
+
+    return name in signature_of(_test_of(item)).parameters
 
 
 def _is_ours(definitions: Sequence[Any] | None) -> bool:

@@ -1,0 +1,38 @@
+"""Reads and replaces annotations without resolving them.
+
+Python 3.14 evaluates annotations on first access, which raises NameError for a name that is defined later or only
+imported under `if TYPE_CHECKING:`. Use these functions instead of `__annotations__` and `inspect.signature`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+
+def annotations_of(owner: Any) -> dict[str, Any]:
+    """Return the annotations of a function or of a class itself. Unknown names become forward references."""
+    if sys.version_info >= (3, 14):
+        return get_annotations(owner, format=Format.FORWARDREF)
+    else:
+        return inspect.get_annotations(owner)
+
+
+def set_annotations(cls: type, annotations: dict[str, Any]) -> None:
+    """Replace the annotations of a class."""
+    cls.__annotations__ = annotations
+    if sys.version_info >= (3, 14):  # subclasses of a TypedDict get its fields from this function
+        cls.__annotate__ = lambda _format: dict(annotations)
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of a callable. Unknown names in its annotations become forward references."""
+    if sys.version_info >= (3, 14):
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    else:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)

@@ -1,0 +1,201 @@
+"""Annotations that name a class before it is defined, or one that is only imported for type checkers.
+
+Python 3.14 allows these without `from __future__ import annotations`. Earlier versions run the same programs with it.
+"""
+
+import importlib
+import inspect
+import sys
+import textwrap
+from decimal import Decimal
+
+import pytest
+
+import rpcfw
+from rpcfw._cli.serve.app_loader import load_to_serve
+from rpcfw._core.checks.arguments import check_maker
+from rpcfw.testing._scenario import find
+from rpcfw_codegen import generate
+
+HEADER = """
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
+import decimal, functools, msgspec, pydantic, rpcfw
+if TYPE_CHECKING:
+    from decimal import Decimal
+    from not_installed import Database
+T = TypeVar("T")
+"""
+ECHO = """
+@rpcfw.service
+class Echo:
+    async def echo(self, value: Message) -> Message:
+        return value
+"""
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Return a function that imports source code as the module `deferred`."""
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def load(*parts):
+        future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
+        (tmp_path / "deferred.py").write_text("\n".join([future, HEADER, *map(textwrap.dedent, parts)]))
+        importlib.invalidate_caches()
+        return importlib.import_module("deferred")
+
+    yield load
+    sys.modules.pop("deferred", None)
+
+
+MESSAGES = {
+    "dataclass": "@dataclass\nclass Message:",
+    "slots": "@dataclass(slots=True)\nclass Message:",
+    "struct": "class Message(msgspec.Struct):",
+    "typed_dict": "class Message(TypedDict):",
+    "named_tuple": "class Message(NamedTuple):",
+}
+
+
+@pytest.mark.parametrize("head", MESSAGES.values(), ids=MESSAGES)
+@pytest.mark.parametrize("price", ["Decimal", "Decimal | None", "list[Decimal] | Decimal"])
+async def test_a_message_may_name_itself_and_a_type_checking_import(load, rpcfw_memory, head, price):
+    module = load(f"{head}\n    price: {price}\n    parts: list[Message]", ECHO)
+    message = module.Message(price=Decimal(2), parts=[module.Message(price=Decimal(1), parts=[])])
+    async with rpcfw_memory(module.Echo()) as client:
+        assert await client.stub(module.Echo).echo(message) == message
+
+
+async def test_a_model_may_name_a_later_one(load, rpcfw_memory):
+    module = load(
+        "class Message(pydantic.BaseModel): part: Part\nclass Part(pydantic.BaseModel): size: int", ECHO
+    )
+    message = module.Message(part={"size": 1})
+    async with rpcfw_memory(module.Echo()) as client:
+        assert await client.stub(module.Echo).echo(message) == message
+
+
+@pytest.mark.parametrize("price", ["Decimal", "decimal.Decimal"])
+@pytest.mark.parametrize("earlier", ["", ECHO.replace("Message", "Base[str]")], ids=["unused", "used"])
+async def test_a_typed_dict_may_extend_a_generic_one(load, rpcfw_memory, price, earlier):
+    module = load(
+        f"class Base(TypedDict, Generic[T]):\n    price: {price}\n    items: list[T]",
+        earlier,
+        f"class Message(Base[int]):\n    more: list[{price}]",
+        ECHO,
+    )
+    message = {"price": Decimal(1), "items": [2], "more": [Decimal(3)]}
+    async with rpcfw_memory(module.Echo()) as client:
+        assert await client.stub(module.Echo).echo(message) == message
+        with pytest.raises(rpcfw.RpcError, match="items"):
+            await client.stub(module.Echo).echo({**message, "items": ["two"]})
+
+
+async def test_a_local_message_may_name_itself(load, rpcfw_memory):
+    module = load(
+        """
+        def declare():
+            @dataclass
+            class Message:
+                price: Decimal
+                parts: list[Message]
+
+            @rpcfw.service
+            class Echo:
+                async def echo(self, value: Message) -> Message:
+                    return value
+
+            return Echo, Message
+        """
+    )
+    echo, cls = module.declare()
+    message = cls(Decimal(1), [cls(Decimal(2), [])])
+    async with rpcfw_memory(echo()) as client:
+        assert await client.stub(echo).echo(message) == message
+
+
+SHOP = """
+class Routed(rpcfw.Marker):
+    database: Database | None = None
+
+class TooCheap(rpcfw.ServiceError):
+    minimum: Decimal
+
+def logged(function):
+    @functools.wraps(function)
+    async def run(*args: Database) -> Database:
+        return await function(*args)
+    return run
+
+@rpcfw.service
+class Shop(Protocol):
+    @Routed()
+    @rpcfw.method(raises=[TooCheap])
+    @logged
+    async def pay(self, price: Decimal) -> list[Decimal]: ...
+    def prices(self, last: Decimal | None = None) -> AsyncIterator[Decimal]: ...
+
+class Store(Shop):
+    database: Database
+
+    def __init__(self, database: Database | None = None) -> None: ...
+
+    @logged
+    async def pay(self, amount: Database) -> Database:
+        if amount < 1:
+            raise TooCheap(amount + 1)
+        return [amount]
+
+    async def prices(self, end: Database = None) -> Database:
+        yield end
+
+def create(database: Database | None = None) -> Store:
+    return Store()
+
+async def scenario(simulation: Database) -> None: ...
+"""
+
+
+async def test_methods_errors_and_markers_may_name_type_checking_imports(load, rpcfw_memory):
+    module = load(SHOP)
+    async with rpcfw_memory(module.Store()) as client:
+        shop = client.stub(module.Shop)
+        assert list(inspect.signature(shop.pay).parameters) == ["price"]
+        assert await shop.pay(Decimal(2)) == [Decimal(2)]
+        assert [price async for price in shop.prices(Decimal(3))] == [Decimal(3)]
+        with pytest.raises(module.TooCheap) as raised:
+            await shop.pay(Decimal(0))
+    assert raised.value.minimum == Decimal(1)
+
+
+@pytest.mark.parametrize("annotation", ["Missing", "list[Missing]", "Missing | None"])
+def test_an_unknown_name_is_an_interface_error(load, annotation):
+    with pytest.raises(rpcfw.InterfaceError, match="names 'Missing', which is not known") as raised:
+        load(ECHO.replace("value: Message", f"value: {annotation}"))
+    assert f"`{annotation}`" in str(raised.value)
+
+
+def test_an_invalid_annotation_is_an_interface_error(load):
+    with pytest.raises(rpcfw.InterfaceError, match="is not a valid type"):
+        load(ECHO.replace("Message", "int[str]"))
+
+
+def test_the_annotations_of_a_factory_are_not_evaluated(load):
+    check_maker(load(SHOP).Store, "store", "pay", "Store")
+
+
+async def test_the_command_line_loads_factories_and_scenarios(load):
+    load(SHOP)
+    assert find("deferred:scenario").__name__ == "scenario"
+    for target in ("deferred:create", "deferred:Store"):
+        async with load_to_serve(target, lambda: 1.0):
+            pass
+
+
+def test_generated_stubs_keep_an_alias_next_to_a_type_checking_import(load, tmp_path):
+    module = load("Name = str | None", ECHO.replace("Message", "tuple[Name, Decimal]"))
+    assert any(
+        "value: tuple[Name, Decimal]" in file.text for file in generate(module.__name__, tmp_path / "stubs")
+    )
