@@ -3,7 +3,7 @@
 Unlike times, they hardly depend on other programs. Unlike `steps`, they include C code. Work of the operating system is
 not included.
 
-    python -m benchmarks.instructions [--nodes 1] [--calls 3200] [--sampled SHARE] [CHECKOUT ...]
+    python -m benchmarks.instructions [--nodes 1] [--calls 3200] [--metrics | --sampled SHARE] [CHECKOUT ...]
 
 Each checkout needs a `.venv`. The number in brackets is the ratio of the first checkout to this one.
 """
@@ -27,11 +27,12 @@ _COLLECTED = re.compile(r"Collected : (\d+)")
 _VALGRIND = ("valgrind", "--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null")
 _PATIENCE = (
     ("rpcfw._protocols.native.client.requests", "QUIET_S"),
-    ("rpcfw._protocols.native.client.call_path", "QUIET_S"),
-    ("rpcfw._protocols.native.client.connection", "QUIET_S"),
-    ("rpcfw._protocols.native.client.connection", "_QUIET_S"),
-    ("rpcfw.balancer.power_of_two", "_SAME_S"),
     ("rpcfw._client.cluster.silence", "_PUNCTUAL_S"),
+    ("rpcfw.balancer.power_of_two", "_SAME_S"),
+    # the same in releases 0.2.0 and 0.1.0
+    ("rpcfw.connection.client_requests", "QUIET_S"),
+    ("rpcfw.connection.client", "_QUIET_S"),
+    ("rpcfw.cluster.silence", "_PUNCTUAL_S"),
 )
 """If a turn of the loop lasts longer than this, calls take another path. Under valgrind it always would."""
 
@@ -85,13 +86,13 @@ class Side:
         return int(found[1]) if found is not None else 0
 
 
-def measure(tree: Path, counted: str, nodes: int, calls: int, sampled: str) -> float:
+def measure(tree: Path, counted: str, nodes: int, calls: int, observed: str) -> float:
     """Instructions per call on one side, ``server`` or ``client``."""
     servers = [
-        Side(tree, "serve", sampled, counted=counted == "server" and not number) for number in range(nodes)
+        Side(tree, "serve", observed, counted=counted == "server" and not number) for number in range(nodes)
     ]
     client = Side(
-        tree, "call", sampled, str(calls), *(server.said for server in servers), counted=counted == "client"
+        tree, "call", observed, str(calls), *(server.said for server in servers), counted=counted == "client"
     )
     for side in (servers[0], client):
         side.count("on")
@@ -104,31 +105,33 @@ def measure(tree: Path, counted: str, nodes: int, calls: int, sampled: str) -> f
 # one side
 
 
-def _observers(sampled: str) -> dict[str, Any]:
-    if not sampled:
+def _observers(observed: str) -> dict[str, Any]:
+    if not observed:
         return {}
+    telemetry: Any = importlib.import_module("rpcfw.telemetry")
+    if observed == "metrics":
+        return {"observers": [telemetry.PrometheusMetrics()]}
     trace: Any = importlib.import_module("opentelemetry.sdk.trace")
     sampling: Any = importlib.import_module("opentelemetry.sdk.trace.sampling")
-    telemetry: Any = importlib.import_module("rpcfw.telemetry")
-    sampler = sampling.ParentBased(sampling.TraceIdRatioBased(float(sampled)))
+    sampler = sampling.ParentBased(sampling.TraceIdRatioBased(float(observed)))
     return {"observers": [telemetry.Tracing(trace.TracerProvider(sampler=sampler))]}
 
 
-async def _serve(sampled: str) -> None:
+async def _serve(observed: str) -> None:
     import rpcfw
     from benchmarks.orders import OrderBook
 
-    async with rpcfw.serve(OrderBook(), **_observers(sampled)) as server:
+    async with rpcfw.serve(OrderBook(), **_observers(observed)) as server:
         print(server.endpoint, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
 
-async def _call(sampled: str, calls: str, *urls: str) -> None:
+async def _call(observed: str, calls: str, *urls: str) -> None:
     import rpcfw
     from benchmarks.orders import Orders
 
     gc.disable()
-    async with rpcfw.connect(*urls, **_observers(sampled)) as client:
+    async with rpcfw.connect(*urls, **_observers(observed)) as client:
         orders = client.stub(Orders)
 
         left = 0
@@ -173,8 +176,16 @@ def main() -> None:
     parser.add_argument("trees", nargs="*", type=Path, default=[Path.cwd()], metavar="CHECKOUT")
     parser.add_argument("--nodes", type=int, default=1, help="servers; the client balances over several")
     parser.add_argument("--calls", type=int, default=3200)
-    parser.add_argument(
-        "--sampled", default="", metavar="SHARE", help="trace calls, and sample this share, 0 to 1"
+    observers = parser.add_mutually_exclusive_group()
+    observers.add_argument(
+        "--sampled",
+        dest="observed",
+        default="",
+        metavar="SHARE",
+        help="trace calls, and sample this share, 0 to 1",
+    )
+    observers.add_argument(
+        "--metrics", dest="observed", action="store_const", const="metrics", help="record Prometheus metrics"
     )
     chosen = parser.parse_args()
     calls = max(chosen.calls // IN_FLIGHT, 1) * IN_FLIGHT
@@ -185,7 +196,7 @@ def main() -> None:
     for tree in chosen.trees:
         cells = []
         for side in sides:
-            found = measure(tree.resolve(), side, chosen.nodes, calls, chosen.sampled)
+            found = measure(tree.resolve(), side, chosen.nodes, calls, chosen.observed)
             cells.append(f"{found:,.0f} ({first.setdefault(side, found) / found:.3f})")
         print(f"| {tree.resolve().name} | {' | '.join(cells)} |", flush=True)
 
