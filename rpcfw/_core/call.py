@@ -299,7 +299,7 @@ serving: Callable[[], Call | None] = _current.get if choice.compiled is None els
 """The call that this code is serving, or None outside a handler; calls made on its behalf inherit its deadline."""
 
 if choice.compiled is not None:
-    choice.compiled.set_up(current_call=_current, make_carrier=make_carrier)
+    choice.compiled.set_up(call=Call, current_call=_current, make_carrier=make_carrier)
     list_current_task()
 if choice.calls is not None:
     choice.calls.set_up(call=Call, unary=CallKind.UNARY, current_call=_current, serving=serving)

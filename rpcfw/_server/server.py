@@ -23,8 +23,8 @@ from rpcfw._core.checks.arguments import (
 )
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import check_handled
-from rpcfw._core.observers.observation import Observers, attached, check_observers
-from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._core.observers.observation import attached, check_observers
+from rpcfw._core.observers.observer import Observer
 from rpcfw._core.observers.server import ServerObservers
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
@@ -213,8 +213,7 @@ class Server:
 
     def _observe(self, observers: Sequence[Observer]) -> None:
         self._observers += attached(observers, self)
-        looking = self._connections.observers = ServerObservers(self._observers)
-        self._dispatcher.observers = Observers(looking.all, Side.SERVER)
+        self._dispatcher.observers = ServerObservers(self._observers)
 
     @property
     def listen(self) -> tuple[Endpoint, ...]:

@@ -78,7 +78,7 @@ class Tracing(Observer):
     """
 
     is_told_once = True
-    """It need not be told of the first attempt at a plain call, unless that fails: see `observer_fast_path`."""
+    """It need not be told of the first attempt at a plain call, unless that fails: see `observers.client`."""
 
     def __init__(
         self,

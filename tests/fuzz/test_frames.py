@@ -14,7 +14,7 @@ import rpcfw._protocols.native.server.requests as serving
 from rpcfw._core.budget import Budget
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.server.connection import ServerConnection
-from rpcfw._protocols.native.server.replies import ReplySender
+from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw._protocols.native.wire.handshake import Hello
 from tests.fuzz import frames
 from tests.fuzz.frames import MEMORY_LIMIT_MB, Fuzzer, fuzz, recorded
@@ -58,7 +58,7 @@ def _handshake_checks_nothing(patch: pytest.MonkeyPatch) -> None:
 
 
 def _reply_fails(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ReplySender, "send_failure", _raise)
+    patch.setattr(ServerExchange, "fail", _raise)
 
 
 def _handlers_are_not_cancelled(patch: pytest.MonkeyPatch) -> None:

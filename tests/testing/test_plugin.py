@@ -506,5 +506,5 @@ async def test_it(rpcfw_memory, virtual_clock):
     shown = session(failing).stdout.str()
     assert "await client.stub(Greeter).hello(7)" in shown
     assert "INVALID_ARGUMENT" in shown
-    assert "call_path.py" not in shown
-    assert "call_path.py" in session(failing, "--full-trace").stdout.str()
+    assert "client/requests.py" not in shown
+    assert "client/requests.py" in session(failing, "--full-trace").stdout.str()

@@ -15,15 +15,15 @@ from rpcfw._client.cluster.streamed import Passed
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.interface import CallKind
 from rpcfw._core.speedups import end_well
-from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
-from rpcfw.errors import Code, Origin, RpcError
+from rpcfw._protocols.native.client.attempts import Repeater, next_attempt
+from rpcfw.errors import Code
 
 FastPath = tuple[Sequence[Node], Callable[[Sequence[Any], Call], Any] | None]
 """The nodes that may take any call now, and the balancer's choice among them; None where there is only one."""
 _UNARY = CallKind.UNARY
 
 
-class Nodes(Protocol):
+class Nodes(Repeater, Protocol):
     """The nodes of a client.
 
     Attributes:
@@ -34,10 +34,6 @@ class Nodes(Protocol):
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
         """Make a call that has no fast path: it has a route or streams, or has to wait."""
-        ...
-
-    def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Make a call again, which ended with this error."""
         ...
 
 
@@ -88,13 +84,7 @@ async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) 
             passed = ((circuit, ticket),)
         if passed is not None:
             node.failed(began, error, passed)
-        if not isinstance(error, RpcError):
-            raise
-        error.names_nodes = error.origin is not Origin.REMOTE
-        if isinstance(error, Unsent | Abandoned):
-            again = self.call_again(call, recover, error)
-        elif recover is not None:
-            again = recover(call, began, error)
-        else:
+        again = next_attempt(call, recover, self, began, error)
+        if again is None:
             raise
     return await again

@@ -192,6 +192,18 @@ class CountedCalls:
         self._observer = observer
         self._observers = observers
 
+    async def outcome_of(self, retry: Awaitable[Any], began: float) -> Any:
+        """Wait for the further attempts of a call that began at this time, and count their outcome."""
+        try:
+            result = await retry
+        except BaseException as error:
+            self.failed(self.clock() - began, error)
+            raise
+        took_s = self.clock() - began
+        if not self.counter.replied(took_s, 0):
+            self.succeeded(took_s)
+        return result
+
     def succeeded(self, took_s: float) -> None:
         """A call has a result, and took long."""
         try:

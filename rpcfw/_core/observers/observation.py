@@ -1,7 +1,7 @@
 """Tells observers of calls, in a way that an observer's error never breaks a call.
 
 On a client two handlers do that: the outermost one of the stack for whole calls, and one below all middleware for
-attempts. On a server the dispatcher does, and the connection for plain calls. The interface is in `observer`.
+attempts. On a server the dispatcher does. The interface is in `observer`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The interface of observers, which are told of calls: metrics, traces and access logs.
 
 Clients and servers take them as ``observers=[...]``. Without observers none of this runs. How they are told is in
-`observation` and `observer_fast_path`. After gRPC's stats handlers and stream tracers.
+`observation`, `client` and `server`. After gRPC's stats handlers and stream tracers.
 """
 
 from __future__ import annotations

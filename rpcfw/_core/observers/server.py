@@ -1,99 +1,129 @@
-"""A server's observers, sorted into the one that counts and those that may skip a call.
+"""A server's observers, and the cheap way to report small unary calls to them.
 
-The connections of `connection/counted.py` and `connection/compiled_requests.py` use them for plain calls.
+If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
+and an `end` for each observer. `CountedCall` has these rules for both the dispatcher and the compiled core.
 """
 
 from __future__ import annotations
 
-import asyncio
+import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.observers.abilities import counter_of, counts, shortcut_of, skips, with_skipping
-from rpcfw._core.observers.observation import Observers, exact_clock
+from rpcfw._core.observers.observation import Observation, Observers
 from rpcfw._core.observers.observer import CallCounter, Observer, Side
 from rpcfw.errors import Code
 
+_SERVER = Side.SERVER  # looking up an enum member is slow on Python 3.11
+_NOT_BEGUN = math.inf
+"""The start time of a call until its handler starts. A call that is cancelled before then is not counted."""
 
-class ServerObservers:
-    """The observers of a server, and the fast way to tell them of plain calls.
+
+class _ServedMethod(Hashable, Protocol):
+    spec: MethodSpec
+
+
+class ServerObservers(Observers):
+    """The observers of a server.
 
     Attributes:
-        all: all observers, for calls that have no fast way.
-        has_fast_path: plain calls have one: one observer counts, and all others may skip a call.
-        skip: returns the call if all those others skip it, else None. None where there are no others. It runs in the
-            context of the call's handler.
-        skips_served: the same by a call's metadata alone, where there is one other observer that can do that.
-        told: the others, to tell of a call that they have not skipped.
-        tells_failures: they are also told of those that they have skipped and that fail.
-        counts: whether one observer counts.
-        times: whether somebody needs to know when calls began.
-        counters: its counters by method, as far as they were asked for; None for a method that it wants to be told of.
-        clock: the loop's time, to the microsecond.
+        has_fast_path: at most one observer counts calls, and all others can skip them.
+        counting: the observer that counts, if there is one.
+        counters: its counter for each method that has been called; None if it wants `begin` and `end` instead.
+        skipping: the observers that can skip calls.
+        skips_served: decides from a call's metadata alone whether to skip it. The compiled core needs this function.
+        reports_failures: a skipped call is still reported to `skipping` if it fails.
     """
 
     def __init__(self, observers: Sequence[Observer]) -> None:
         wanting = [observer for observer in observers if Side.SERVER in observer.sides]
-        self._counting = next(filter(counts, wanting), None)
-        self._skipping = [observer for observer in wanting if observer is not self._counting]
-        self.all = with_skipping(wanting)
-        sampled = getattr(self._skipping[0], "sampled", None) if len(self._skipping) == 1 else None
-        self.tells_failures = isinstance(sampled, Observer)
-        if isinstance(sampled, Observer):
-            self._skipping = [sampled]
-        self.has_fast_path = bool(wanting) and all(map(skips, self._skipping))
-        self.skip: Callable[[Call], Call | None] | None = None
-        if self._skipping:
-            self.skip = self._skipping[0].skip if len(self._skipping) == 1 else self._skip
-        self.skips_served: Callable[[bytes], bool] | None = None
-        if len(self._skipping) == 1:
-            self.skips_served = shortcut_of(self._skipping[0], "skips_served")
-        self.told = Observers(self._skipping, Side.SERVER)
-        self.counts = self._counting is not None
-        self.times = self.counts or self.tells_failures
+        super().__init__(with_skipping(wanting), Side.SERVER)
+        self.counting = next(filter(counts, wanting), None)
         self.counters: dict[Hashable, CallCounter | None] = {}
-        self.clock: Callable[[], float] = self._find_clock
+        others = [observer for observer in wanting if observer is not self.counting]
+        sampled = getattr(others[0], "sampled", None) if len(others) == 1 else None
+        self.reports_failures = isinstance(sampled, Observer)
+        if isinstance(sampled, Observer):
+            others = [sampled]
+        self.has_fast_path = bool(wanting) and all(map(skips, others))
+        self.skipping = Observers(others, Side.SERVER)
+        self.skips_served: Callable[[bytes], bool] | None = None
+        if len(others) == 1:
+            self.skips_served = shortcut_of(others[0], "skips_served")
 
-    def counter(self, served: _ServedMethod) -> CallCounter | None:
-        """The counter for a method's plain calls; None if the observer wants to be told of each."""
-        if served not in self.counters:
-            self.counters[served] = counter_of(self._counting, served.spec, self.told)
-        return self.counters[served]
-
-    def replied(self, counter: CallCounter, size: int, began: float) -> None:
-        """Count a call that began at this time, with a result of this size."""
-        took_s = self.clock() - began
-        if not counter.replied(took_s, size):
-            self.succeeded(counter, took_s)
+    def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall | None:
+        """Return the observation of a small unary call, or None if the call needs a full `Observation`."""
+        if not self.has_fast_path:
+            return None
+        try:
+            counter = self.counters[method]
+        except KeyError:
+            counter = self.counters[method] = counter_of(self.counting, method.spec, self)
+        if counter is None and self.counting is not None:
+            return None
+        # All fields are passed by position, because keywords and assignments are much slower on a Struct.
+        return CountedCall(
+            call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self.skipping, (), self, counter
+        )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
-        """Tell a counter of a call that took long."""
+        """Report a slow successful call to its counter."""
         try:
             counter.succeeded(took_s)
         except Exception as problem:
-            self.told.log(self._counting, problem)
+            self.log(self.counting, problem)
 
-    def failed(
-        self, counter: CallCounter, took_s: float, code: Code, error: BaseException, *, refused: bool
-    ) -> None:
-        """Tell a counter of a call that has failed."""
+
+class CountedCall(Observation):
+    """A small unary call, which one observer counts and the others may skip.
+
+    Attributes:
+        server: all observers of the server.
+        counter: the counter of the call's method, if an observer counts.
+    """
+
+    server: Any = None
+    counter: CallCounter | None = None
+
+    def begin(self) -> None:
+        """Count the call, and notify the other observers unless all of them skip it."""
+        if (counter := self.counter) is not None:
+            counter.begun += 1
+            counter.request_bytes += self.request_bytes
+        if self.observers.each and not self._is_skipped():
+            self.notify()
+
+    def notify(self) -> None:
+        """Notify the observers that can skip calls that this one begins."""
+        Observation.begin(self)
+
+    def fail(self, error: BaseException, code: Code, *, refused: bool) -> None:
+        """Record a failure, which some observers want to see even though they skipped the call."""
+        if self.server.reports_failures and not self.begun:
+            self.notify()
+        Observation.fail(self, error, code, refused=refused)
+
+    def end(self, error: BaseException | None = None) -> None:
+        """Count the outcome, and notify the observers that did not skip the call."""
+        counter = self.counter
+        if counter is not None and self.began_at != _NOT_BEGUN:
+            clock = self.observers.clock
+            took_s = clock() - self.began_at
+            if self.code is not None and self.error is not None:
+                try:
+                    counter.failed(took_s, self.code, self.error, refused=self.refused)
+                except Exception as problem:
+                    self.server.log(self.server.counting, problem)
+            elif not counter.replied(took_s, self.reply_bytes):
+                self.server.succeeded(counter, took_s)
+        if self.begun:
+            Observation.end(self, error)
+
+    def _is_skipped(self) -> bool:
         try:
-            counter.failed(took_s, code, error, refused=refused)
-        except Exception as problem:
-            self.told.log(self._counting, problem)
-
-    def _find_clock(self) -> float:
-        self.clock = exact_clock(asyncio.get_running_loop())
-        return self.clock()
-
-    def _skip(self, call: Call) -> Call | None:
-        skipped = [observer.skip(call) for observer in self._skipping]
-        return call if None not in skipped else None
-
-
-class _ServedMethod(Hashable, Protocol):
-    """A method as a server has it."""
-
-    spec: MethodSpec
+            return None not in [observer.skip(self.call) for observer in self.observers.each]
+        except Exception:  # the error is logged if the observer fails again in `begin`
+            return False

@@ -12,7 +12,7 @@ first calls, streams, retries, observers that want to be told. */
 #define DECLARE(name) static PyObject *str_##name;
 NAMES(DECLARE)
 
-static PyObject *make_call, *unary, *current_call, *serving, *call_connection, *call_counted; /* see `set_up` */
+static PyObject *make_call, *unary, *current_call, *serving, *call_connection; /* see `set_up` */
 static PyObject *get_running_loop, *forever;
 
 /* ------------------------------------------------------------------------------------------------ counts */
@@ -402,7 +402,7 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
         Retrying *direct = choice->direct;
         PyObject *given[] = {NULL, direct->pool->sole, call, direct->recover, (PyObject *)direct->pool, counter};
         direct->budget->untold++;
-        result = PyObject_Vectorcall(call_counted, given + 1, 5 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+        result = PyObject_Vectorcall(call_connection, given + 1, 5 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
     } else
         result = PyObject_CallOneArg(handler, call);
 end:
@@ -444,13 +444,13 @@ static PyTypeObject Stub_Type = {
 /* ------------------------------------------------------------------------------------------------ the module */
 
 static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
-    static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", "call_counted", NULL};
-    PyObject **places[] = {&make_call, &unary, &current_call, &serving, &call_connection, &call_counted};
-    PyObject *given[6] = {NULL};
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOOO", names, &given[0], &given[1], &given[2], &given[3],
-                                     &given[4], &given[5]))
+    static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", NULL};
+    PyObject **places[] = {&make_call, &unary, &current_call, &serving, &call_connection};
+    PyObject *given[5] = {NULL};
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "|$OOOOO", names, &given[0], &given[1], &given[2], &given[3],
+                                     &given[4]))
         return NULL;
-    for (int i = 0; i < 6; i++)
+    for (int i = 0; i < 5; i++)
         if (given[i] != NULL) Py_XSETREF(*places[i], Py_NewRef(given[i]));
     Py_RETURN_NONE;
 }
@@ -460,7 +460,7 @@ static PyMethodDef functions[] = {
     {"end_well", (PyCFunction)(void (*)(void))end_well, METH_FASTCALL, "See `plain.end_well`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
      "Give what calls need: their class, the kind of plain ones, the variable and the function that tell which call is "
-     "being served, and what makes a call at a connection, and what also counts it."},
+     "being served, and what makes a call at a connection."},
     {NULL},
 };
 

@@ -8,7 +8,7 @@ that is the current task meanwhile. When a handler waits, its carrier goes on wi
 
 #include "objects.h"
 
-#define AGREEMENT 13 /* as in rpcfw/_core/speedups/choice.py: count it up there and here when one needs a change of the other */
+#define AGREEMENT 14 /* as in rpcfw/_core/speedups/choice.py: count it up there and here when one needs a change of the other */
 #define HEADER_BYTES 16
 #define DIRECT_BYTES 4096 /* as in rpcfw/_protocols/native/wire/reader.py */
 #define COPIED_BYTES (16 * 1024)
@@ -18,13 +18,19 @@ that is the current task meanwhile. When a handler waits, its carrier goes on wi
 #define KNOWN_METADATA_BYTES 4096
 #define METADATA_HEAD_BYTES 4 /* as in rpcfw/_protocols/native/wire/frames.py */
 
-#define SMALL_BYTES 1024    /* as in rpcfw/_protocols/native/client/call_path.py */
+#define SMALL_BYTES 1024    /* as in rpcfw/_protocols/native/client/requests.py */
 #define GUARDED_BYTES 65536 /* as in rpcfw/_core/codec/containers.py */
 #define TICKS_PER_S 1e5     /* as in rpcfw/_protocols/native/wire/frames.py */
 
 enum { REQUEST = 1, REPLY = 2, CHUNK = 9 };
 enum { END = 1, METADATA = 2 };
-enum { CALL_METHOD, CALL_ARGUMENTS, CALL_DEADLINE, CALL_METADATA, CALL_TRAFFIC = 7 }; /* places of fields in a `Call` */
+
+/* The fields of a `Call` are slots. `set_up` finds their offsets, so that they can be read without a lookup. */
+enum { CALL_METHOD, CALL_ARGUMENTS, CALL_DEADLINE, CALL_METADATA, CALL_TRAFFIC, CALL_FIELDS };
+static const char *call_names[CALL_FIELDS] = {"method", "arguments", "deadline", "metadata_bytes", "traffic"};
+static Py_ssize_t call_offsets[CALL_FIELDS];
+static PyObject *call_type;
+#define CALL_FIELD(call, field) (*(PyObject **)((char *)(call) + call_offsets[field])) /* borrowed */
 
 #define NAMES(X) \
     X(_asyncio_future_blocking) X(_begin_direct) X(call_of) X(conclude) X(_end_turn) X(goes_on) X(_greet) X(_metadata_head) X(_rest) \
@@ -75,9 +81,18 @@ static PyObject *serving(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(none))
 }
 
 static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
-    static char *names[] = {"current_call", "make_carrier", NULL};
-    PyObject *variable, *make;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OO", names, &variable, &make)) return NULL;
+    static char *names[] = {"call", "current_call", "make_carrier", NULL};
+    PyObject *call, *variable, *make;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "O!OO", names, &PyType_Type, &call, &variable, &make)) return NULL;
+    for (int i = 0; i < CALL_FIELDS; i++) {
+        PyObject *slot = PyObject_GetAttrString(call, call_names[i]);
+        if (slot == NULL) return NULL;
+        int is_slot = Py_IS_TYPE(slot, &PyMemberDescr_Type);
+        if (is_slot) call_offsets[i] = ((PyMemberDescrObject *)slot)->d_member->offset;
+        Py_DECREF(slot);
+        if (!is_slot) return PyErr_Format(PyExc_TypeError, "Call.%s is not a slot", call_names[i]);
+    }
+    Py_XSETREF(call_type, Py_NewRef(call));
     Py_XSETREF(current_call, Py_NewRef(variable));
     Py_XSETREF(make_carrier, Py_NewRef(make));
     Py_RETURN_NONE;
@@ -86,7 +101,7 @@ static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *k
 static PyMethodDef functions[] = {
     {"serving", serving, METH_NOARGS, "The call that this code is serving, or None outside a handler."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
-     "Say where the current call is kept, and how a carrier is made."},
+     "Pass the class of calls, the variable with the current call, and the factory of carriers."},
     {NULL},
 };
 

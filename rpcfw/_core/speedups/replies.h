@@ -44,21 +44,21 @@ static Bound *caller_bound(Caller *self, PyObject *spec) {
 /* Begin a call: its future, or None if there is more to it, with what was encoded left in `_encoded`. */
 static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize_t count) {
     if (count != 2) return PyErr_Format(PyExc_TypeError, "begin takes a call and the time");
-    PyObject *call = arguments[0], *fields = NULL, *body = NULL, *future = NULL, *head = NULL, *key = NULL, *entry = NULL;
+    PyObject *call = arguments[0], *body = NULL, *future = NULL, *head = NULL, *key = NULL, *entry = NULL;
     double now = PyFloat_AsDouble(arguments[1]), until;
     Py_ssize_t stream = PyLong_AsSsize_t(self->next_stream);
     if (stream >= self->look_at || (self->encoded != NULL && self->encoded != Py_None)) Py_RETURN_NONE;
     Joiner *writer = writer_of(self->session);
     if (writer == NULL) return NULL;
     if (now - ((Receiver *)self->session)->heard_at > self->quiet_s) Py_RETURN_NONE;
-    if ((fields = PyObject_CallOneArg(astuple, call)) == NULL) goto error;
-    PyObject *deadline = PyTuple_GET_ITEM(fields, CALL_DEADLINE), *metadata = PyTuple_GET_ITEM(fields, CALL_METADATA);
-    Bound *bound = caller_bound(self, PyTuple_GET_ITEM(fields, CALL_METHOD));
+    if ((PyObject *)Py_TYPE(call) != call_type) Py_RETURN_NONE;
+    PyObject *deadline = CALL_FIELD(call, CALL_DEADLINE), *metadata = CALL_FIELD(call, CALL_METADATA);
+    Bound *bound = caller_bound(self, CALL_FIELD(call, CALL_METHOD));
     if (bound == NULL) {
         if (PyErr_Occurred()) goto error;
         goto unusual;
     }
-    if (bound->is_plain != Py_True || PyTuple_GET_ITEM(fields, CALL_TRAFFIC) != Py_None) goto unusual;
+    if (bound->is_plain != Py_True || CALL_FIELD(call, CALL_TRAFFIC) != Py_None) goto unusual;
     until = PyFloat_AsDouble(deadline);
     if (until == -1.0 && PyErr_Occurred()) goto error;
     uint32_t ticks = 0;
@@ -75,7 +75,7 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
             goto unusual;
         }
     }
-    if ((body = PyObject_CallOneArg(bound->encode, PyTuple_GET_ITEM(fields, CALL_ARGUMENTS))) == NULL) {
+    if ((body = PyObject_CallOneArg(bound->encode, CALL_FIELD(call, CALL_ARGUMENTS))) == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
         PyErr_Clear(); /* it is encoded once more where the error is told */
         goto unusual;
@@ -109,7 +109,6 @@ unusual:
 error:
     Py_CLEAR(future);
 end:
-    Py_XDECREF(fields);
     Py_XDECREF(head);
     Py_XDECREF(body);
     Py_XDECREF(key);

@@ -1,7 +1,7 @@
 """The dispatcher runs the calls of a server: limits, tasks, deadlines, cancellation, memory, and counts.
 
-It knows no frames, no connections and no bytes. rpcfw's own connections run plain calls themselves, for speed, and
-leave all others to it.
+It knows no frames, connections or bytes. `Dispatcher.run` runs every call except the small unary ones that the compiled
+core takes, and those end here too unless they return a small result.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from rpcfw._core.call import Call, enter_call
 from rpcfw._core.codec import MessageError
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.metadata import NO_METADATA, Metadata, pack_metadata
-from rpcfw._core.observers.observation import Observation, Observers, code_of
+from rpcfw._core.observers.observation import Observation, code_of
 from rpcfw._core.observers.observer import Observer, Side
+from rpcfw._core.observers.server import ServerObservers
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.runtime.deadlines import Deadlines
 from rpcfw._core.runtime.exits import end_process, ends_process
@@ -68,7 +69,7 @@ class Dispatcher(Counts):
         self.budget = budget
         self.settings = settings
         self.max_running = max_running
-        self.observers = Observers(observers, Side.SERVER)
+        self.observers = ServerObservers(observers)
         self.dev = dev
         self.methods: Mapping[str, ServedMethod] = {}
         self.gate = Gate(())
@@ -248,6 +249,8 @@ class Dispatcher(Counts):
         enter_call(call)  # here, in the task's own context, which ends with it
         try:
             if context.observation is not None:
+                clock = context.observation.observers.clock
+                context.observation.began_at = clock()
                 context.observation.begin()
             try:
                 function = method.function

@@ -11,7 +11,6 @@ from rpcfw._core.call import Call, Direct, Handler, Middleware, chain, enter_cal
 from rpcfw._core.codec import Encoded, encode_value
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.runtime.exits import ends_process, ordinary
-from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
 
 
@@ -135,8 +134,9 @@ def _noting_begin(handler: Handler) -> Handler:
             if call.server_context is None and served is not None:
                 call = msgspec.structs.replace(call, exchange=served.server_context)
             enter_call(call)
-        if isinstance(call.server_context, ServerContext):
-            call.server_context.begun = True
+        context: Any = call.server_context
+        if hasattr(context, "begun"):  # a middleware may have replaced the `ServerContext`
+            context.begun = True
         try:
             result = await (function(*call.arguments) if function is not None else handler(call))
             return _Items(call, result) if changed and hasattr(result, "__aiter__") else result

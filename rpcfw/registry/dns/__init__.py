@@ -1,7 +1,7 @@
 """`DnsRegistry`: endpoints from DNS, by the addresses of a name with a port, or by the SRV records of a name.
 
 A record is looked up again when its TTL has expired; if that fails, the last answer is used. This module decides when
-to ask. `dns_lookup` asks, and `dns_endpoints` makes endpoints of the records.
+to ask. `lookup` asks, and `endpoints` makes endpoints of the records.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`EtcdRegistry`, a registry in etcd, accessed over its JSON gateway.
 
-It joins an `etcd_lease`, which registers, an `etcd_watch` for each watched service, and a hub for the watchers. The
+It joins a `lease`, which registers, a `watch` for each watched service, and a hub for the watchers. The
 keys are ``prefix/service/address``, the values the JSON of `Registration`: ``etcdctl get --prefix`` shows them. Needs
 ``pip install 'rpcfw[etcd]'``, whose modules are imported when the first registry is made.
 """

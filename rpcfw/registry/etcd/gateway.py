@@ -1,7 +1,7 @@
 """A client of etcd's JSON gateway: requests and watches over HTTP, at several members in turn.
 
 The size of an answer is bounded, and every failure is a `StoreUnavailable` whose message says where and why
-(`etcd_errors`). What the answers mean is decided in `etcd_lease` and `etcd_watch`.
+(`errors`). What the answers mean is decided in `lease` and `watch`.
 Needs aiohttp. Source: etcd's documentation, "gRPC gateway" (3.4), whose numbers come as strings and keys as base64.
 """
 

@@ -1,7 +1,7 @@
 """`RedisRegistry`, a registry in Redis.
 
-It joins a `redis_store`, which registers, a `redis_watch` for each watched service, the channel on which changes are
-published, and a hub for the watchers. `redis_scripts` has the format of the keys. Needs ``pip install 'rpcfw[redis]'``,
+It joins a `store`, which registers, a `watch` for each watched service, the channel on which changes are
+published, and a hub for the watchers. `scripts` has the format of the keys. Needs ``pip install 'rpcfw[redis]'``,
 whose modules are imported when the first registry is made. Redis Cluster is not supported, since a script uses keys of
 several slots.
 """

@@ -1,7 +1,7 @@
 """One-shot queries of multicast DNS, which are sent to all and answered at once, to the sender alone.
 
 A responder multicasts its records at most once a second, so a client that starts right after another would wait. A
-query from a port other than 5353 is answered at once, to that port. The answers are decoded in `zeroconf_network`.
+query from a port other than 5353 is answered at once, to that port. The answers are decoded in `network`.
 Source: RFC 6762, sections 5.1 (one-shot queries), 6 (a second between multicasts), 6.7 (legacy unicast responses) and
 7.1 (known answers).
 """

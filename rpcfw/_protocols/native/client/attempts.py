@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from rpcfw._core.call import Call
+from collections.abc import Awaitable
+from typing import Any, Protocol
+
+from rpcfw._core.call import Call, Recover
 from rpcfw._core.idempotency_keys import KEY, MEMORY
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -19,6 +22,26 @@ class Unsent(RpcError):
 
 class Abandoned(RpcError):
     """An attempt was taken back from a server that does not answer. The cluster makes another one."""
+
+
+class Repeater(Protocol):
+    """Makes a call again that was not run where it was first sent."""
+
+    def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
+        """Make a call again after it ended with this error."""
+        ...
+
+
+def next_attempt(
+    call: Call, recover: Recover | None, above: Repeater | None, began: float, error: BaseException
+) -> Awaitable[Any] | None:
+    """Return the awaitable that decides the outcome of a failed attempt, or None if the error is final."""
+    if not isinstance(error, RpcError):
+        return None
+    error.names_nodes = error.origin is not Origin.REMOTE
+    if above is not None and isinstance(error, Unsent | Abandoned):
+        return above.call_again(call, recover, error)
+    return None if recover is None else recover(call, began, error)
 
 
 def deadline_passed(call: Call) -> RpcError:

@@ -17,7 +17,6 @@ from rpcfw._core.call import Call, Recover, RetryableHandler
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.speedups import Pool
 from rpcfw._protocols.native.client.attempts import Abandoned, Unsent, deadline_passed
-from rpcfw._protocols.native.client.call_path import make_call
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.client.connector import Connector, Shared
 from rpcfw.errors import Code, Origin, RpcError
@@ -97,7 +96,7 @@ class Channel(Pool, RetryableHandler):
             if len(self._ready) < self._pool_size:
                 return self._call_when_connected(call, recover)
             connection = self._next()
-        return make_call(connection, call, recover, self._repeater)
+        return connection.call(call, recover, self._repeater)
 
     handler = attempt
 
@@ -112,7 +111,7 @@ class Channel(Pool, RetryableHandler):
             while True:
                 connection = await self._connection_for(call, unsent)
                 try:
-                    return await make_call(connection, call)
+                    return await connection.call(call)
                 except Unsent as error:
                     if self._repeater is None or (unsent and not error.has_waited):
                         raise

@@ -1,6 +1,6 @@
 """The client's end of a connection: the handshake, a server that asks to close, and a link that is lost.
 
-Calls are sent by `client_requests`, and kept by `pending_calls` until they end.
+Calls are sent by `requests`, and kept by `pending_calls` until they end.
 """
 
 from __future__ import annotations

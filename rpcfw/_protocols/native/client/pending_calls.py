@@ -1,6 +1,6 @@
 """The calls in progress on a client's connection. Each ends by its reply, its deadline, or when its caller gives up.
 
-`client_requests` sends them. This module also knows whether the connection takes new ones.
+`requests` sends them. This module also knows whether the connection takes new ones.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
 """How a client's connection sends requests: from a call's arguments to a frame, and what is checked before.
 
-A small plain call is begun by `begin`, here or in the compiled core. Every other one goes through `call_with_checks`.
-What becomes of calls that were sent is in `pending_calls`, streams are in `client_streams`.
+`ClientRequests.call` makes every call on a connection. A small unary request is sent by `begin`, here or in the
+compiled core, and any other by `call_with_checks`. `pending_calls` handles the replies, and `streams` the items.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from math import floor
 from typing import Any
 
@@ -17,11 +17,17 @@ from rpcfw._core.codec import Encoded, size_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.observers.client import CountedCalls
 from rpcfw._core.reflection import DESCRIBE
-from rpcfw._core.speedups.choice import compiled
-from rpcfw._protocols.native.client.attempts import check_server, deadline_passed, has_key
+from rpcfw._core.speedups.choice import calls, compiled
+from rpcfw._protocols.native.client.attempts import (
+    Repeater,
+    check_server,
+    deadline_passed,
+    has_key,
+    next_attempt,
+)
 from rpcfw._protocols.native.client.binding import Binder, Bound
-from rpcfw._protocols.native.client.call_path import make_call
 from rpcfw._protocols.native.client.pending_calls import PendingCalls
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.frames import (
@@ -59,12 +65,44 @@ class ClientRequests(PendingCalls):
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # how bodies with the last metadata begin
 
-    def call(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make a call here; what `recover` makes of a failure is the outcome. Cancelling it tells the server at once.
+    async def call(
+        self,
+        call: Call,
+        recover: Recover | None = None,
+        above: Repeater | None = None,
+        counted: CountedCalls | None = None,
+    ) -> Any:
+        """Make a call and return its result, or an async iterator of items. Cancelling it notifies the server at once.
 
-        Returns the result, or an async iterator of items.
+        Retries and metrics are parameters, because a coroutine around this one would cost more than the work it does.
+
+        Args:
+            call: the call to make.
+            recover: decides the outcome if the call fails with an RpcError.
+            above: makes the call again if it was not run.
+            counted: counts the call and its outcome.
         """
-        return make_call(self, call, recover)
+        clock = self.clock if counted is None else counted.clock
+        stream, began = self.next_stream, clock()
+        future = self.begin(call, began)
+        if counted is not None:
+            counted.counter.begun += 1
+        try:
+            result = await (self.call_with_checks(call) if future is None else future)
+        except BaseException as error:
+            if future is not None and isinstance(error, asyncio.CancelledError):
+                self.give_up(stream, Code.CANCELLED)
+            future = None  # it has the error, whose traceback has this frame: a reference cycle
+            result = next_attempt(call, recover, above, began, error)
+            if result is None:
+                if counted is not None:
+                    counted.failed(clock() - began, error)
+                raise
+        else:
+            if counted is not None and not counted.counter.replied(clock() - began, 0):
+                counted.succeeded(clock() - began)
+            return result
+        return await (result if counted is None else counted.outcome_of(result, began))
 
     if compiled is None:
 
@@ -168,7 +206,7 @@ class ClientRequests(PendingCalls):
             self.give_up(stream, Code.CANCELLED)
             raise
         finally:
-            del future  # as in make_call
+            del future  # as in `call`
 
     async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
         """Wait until a large one-way call is out: until then it counts as pending, and may still fail."""
@@ -262,3 +300,7 @@ class ClientRequests(PendingCalls):
 def _resolve(future: asyncio.Future[Any]) -> None:
     if not future.done():
         future.set_result(None)
+
+
+if calls is not None:
+    calls.set_up(call_connection=ClientRequests.call)

@@ -1,63 +1,70 @@
-"""Plain requests run by the compiled core, and what it leaves to Python: calls that are looked at, wait, or fail."""
+"""The Python side of the compiled fast path for small unary requests.
+
+The core decodes a request, runs its handler and sends a small result. For anything else it calls `_SlowPath`, which
+ends the call with the same `ServerExchange` and `Dispatcher` methods that `Dispatcher.run` uses.
+"""
 
 from __future__ import annotations
 
 import math
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rpcfw._core.call import Call
-from rpcfw._core.codec import Encoded, size_of
-from rpcfw._core.observers.observation import Observation, exact_clock
-from rpcfw._core.observers.observer import CallCounter, Side
-from rpcfw._core.observers.server import ServerObservers
+from rpcfw._core.codec import Encoded
+from rpcfw._core.observers.observation import exact_clock
+from rpcfw._core.observers.observer import Side
+from rpcfw._core.observers.server import CountedCall
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.tasks import may_nest
 from rpcfw._protocols.native.server.exchange import ServerExchange
+from rpcfw._protocols.native.server.requests import ServerRequests
 from rpcfw._protocols.native.wire.frames import TICKS_PER_S
 
-if TYPE_CHECKING:
-    from rpcfw._protocols.native.server.connection import ServerConnection
 
+def compiled_requests(connection: ServerRequests) -> Any:
+    """Return the compiled handler of a connection's REQUEST frames, or None if the fast path does not apply.
 
-def compiled_requests(connection: ServerConnection, looking: ServerObservers | None = None) -> Any:
-    """The handler of a connection's REQUEST frames that runs plain calls in the core; None where there is none.
-
-    A simulated loop starts handlers in its own way.
-
-    Args:
-        connection: leaves them to it.
-        looking: those who count its calls, if anybody does.
+    It does not apply on a simulated loop, which starts handlers itself, or if an observer has to see every `Call`.
     """
-    if choice.compiled is None or hasattr(connection._loop, "start_task") or may_nest():
+    loop, observers = connection._loop, connection.dispatcher.observers
+    if choice.compiled is None or hasattr(loop, "start_task") or may_nest():
         return None
+    if observers.skipping and not (observers.has_fast_path and observers.skips_served is not None):
+        return None
+    slow_path = _SlowPath(connection)
     return choice.compiled.Requests(
         connection=connection,
-        unusual=_Unusual(connection, looking),
+        unusual=slow_path,
         fallback=connection._request,
         session=connection.session,
         exchanges=connection._exchanges,
         methods=connection._table.compiled,
-        loop=connection._loop,
-        counts=connection._dispatcher,
+        loop=loop,
+        counts=connection.dispatcher,
         max_streams=connection._max_streams,
-        looking=looking,
-        counters=looking.counters if looking is not None and looking.counts else None,
-        skips_served=None if looking is None else looking.skips_served,
+        looking=observers,
+        counters=None if observers.counting is None else observers.counters,
+        skips_served=observers.skips_served,
         max_metadata=connection.session.settings.max_metadata_bytes,
-        clock=exact_clock(connection._loop) if looking is not None and looking.times else None,
+        clock=exact_clock(loop) if slow_path.is_timed else None,
     )
 
 
-class _Unusual:
-    """What the core calls."""
+class _SlowPath:
+    """The callbacks of the compiled core for one connection.
 
-    __slots__ = ("_connection", "_looking")
+    Attributes:
+        is_timed: an observer needs the duration of calls that it skips, so the core records when each begins.
+    """
 
-    def __init__(self, connection: ServerConnection, looking: ServerObservers | None) -> None:
+    __slots__ = ("_connection", "_observers", "is_timed")
+
+    def __init__(self, connection: ServerRequests) -> None:
         self._connection = connection
-        self._looking = looking
+        self._observers = observers = connection.dispatcher.observers
+        self.is_timed = observers.counting is not None or observers.reports_failures
 
     def call_of(
         self,
@@ -67,34 +74,27 @@ class _Unusual:
         metadata: bytes,
         ticks: int,
         heard_at: float,
-    ) -> Call:  # six, as a call has them
-        """A call as others see it: somebody asks for it."""
+    ) -> Call:
+        """Build the `Call` object on first access."""
         deadline = heard_at + ticks / TICKS_PER_S if ticks else math.inf
         exchange = ServerExchange(self._connection, entry.codec, stream, deadline=deadline)
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
 
     def tell(self, call: Call, size: int, context: Context) -> None:
-        """Tell observers that a call begins. This runs in the context of its handler, and `conclude` will, too."""
-        looking = self._looking
-        assert looking is not None
-        exchange, peer = _exchange_of(call), self._connection.session.peer_name
-        exchange.context = context
-        exchange.observation = seen = Observation(
-            call, Side.SERVER, looking.clock(), 0.0, peer, 0, size, observers=looking.told
-        )
-        seen.begin()
+        """Notify observers of a call that they do not skip. This runs in the handler's context, as will `conclude`."""
+        _exchange_of(call).context = context
+        self._observe(call, self._observers.clock(), size).notify()
 
     def goes_on(self, call: Call, task: Any) -> None:
-        """The handler waits for something: from now on its call is among those that may be cancelled."""
+        """Register a call whose handler has suspended, so that it can be cancelled."""
         connection = self._connection
-        exchange: ServerExchange = call.server_context  # type: ignore[assignment]  # of `call_of`
+        exchange: ServerExchange = call.server_context  # type: ignore[assignment]  # set in `call_of`
         exchange.task = task
         connection._exchanges[exchange.stream] = exchange
         if call.deadline < connection._deadlines.next_look:
             connection._deadlines.watch(call.deadline)
         if connection.session.closed:  # by the handler
-            connection._silence(exchange)
-            exchange.orphaned = True
+            connection._orphan(exchange)
             connection._loop.call_soon(connection._cancel, exchange)
 
     def conclude(
@@ -105,11 +105,11 @@ class _Unusual:
         body: Encoded | None,
         error: BaseException | None,
         begun: tuple[float, int],
-    ) -> None:  # six, as the core has them
-        """The handler has ended, and more is to be done than to send a small result.
+    ) -> None:
+        """End a call that needs more than a small reply.
 
-        `body` is the result as it is sent, None where it could not be encoded. `begun` is when the call began, if
-        somebody wants to know, and the size of its arguments.
+        `body` is the encoded result, or None if encoding failed. `begun` holds the start time, if `is_timed`, and the
+        size of the arguments.
         """
         connection, exchange = self._connection, _exchange_of(call)
         if exchange.context is not None:
@@ -119,65 +119,50 @@ class _Unusual:
             finally:
                 error = None  # as below
             return
-        if exchange.stream not in connection._exchanges:  # it has not waited
+        if exchange.stream not in connection._exchanges:  # the handler never suspended
             self.goes_on(call, False)
         exchange.task = False
-        counter = self._looking.counters.get(entry) if self._looking is not None else None
+        if self.is_timed:
+            self._observe(call, *begun).counter = self._observers.counters.get(entry)
         try:
             if error is not None:
                 raise error
-            if body is None:
-                body = entry.encoded(result)
-            if not exchange.silent:
-                connection.replies.send(exchange, body)
-            if exchange.observation is not None:
-                exchange.observation.reply_bytes = size_of(body)
-            if self._looking is not None and counter is not None:
-                self._looking.replied(counter, size_of(body), begun[0])
+            exchange.reply(entry, result, body)
         except BaseException as problem:
-            if self._failed(entry, call, problem, counter, begun):
-                connection._start_task(_raised(problem), loop=connection._loop, name=entry.path)
+            if connection.dispatcher.failed(exchange, entry, problem):
+                connection._start_task(_reraise(problem), loop=connection._loop, name=entry.path)
         finally:
-            error = None  # whose traceback has this frame: a reference cycle
+            error = None  # its traceback refers to this frame: a reference cycle
         if exchange.held:
             sending = connection._start_task(
                 self._until_sent(exchange), loop=connection._loop, name=entry.path
             )
-            if exchange.task is not None:  # else it has ended already
+            if exchange.task is not None:  # otherwise it has already ended
                 exchange.task = sending
         else:
-            connection._dispatcher.finish(exchange)
+            connection.dispatcher.finish(exchange)
 
-    def _failed(
-        self,
-        entry: ServedMethod,
-        call: Call,
-        error: BaseException,
-        counter: CallCounter | None,
-        begun: tuple[float, int],
-    ) -> bool:
-        """Tell the caller, and who looks at its calls. Returns whether the error is to be raised further."""
-        connection, exchange, looking = self._connection, _exchange_of(call), self._looking
-        if looking is None or not looking.times:
-            return connection._dispatcher.failed(exchange, entry, error)
-        seen, (began, size) = exchange.observation, begun
-        if seen is None:  # it learns how the call has failed
-            peer = connection.session.peer_name
-            seen = Observation(call, Side.SERVER, began, 0.0, peer, 0, size, observers=looking.told)
-            exchange.observation = seen
-            if looking.tells_failures:
-                seen.begin()
-        is_to_be_raised = connection._dispatcher.failed(exchange, entry, error)
-        if seen.code is not None and counter is not None:
-            looking.failed(counter, looking.clock() - began, seen.code, error, refused=seen.refused)
-        del seen  # which has the error, whose traceback has this frame: a reference cycle
-        return is_to_be_raised
+    def _observe(self, call: Call, began: float, size: int) -> CountedCall:
+        """Return the observation of a call that the core has already counted as begun."""
+        exchange, observers = _exchange_of(call), self._observers
+        seen = exchange.observation
+        if not isinstance(seen, CountedCall):
+            exchange.observation = seen = CountedCall(
+                call,
+                Side.SERVER,
+                began,
+                peer=exchange.peer,
+                request_bytes=size,
+                observers=observers.skipping,
+                server=observers,
+            )
+        return seen
 
     async def _until_sent(self, exchange: ServerExchange) -> None:
         try:
             await exchange.until_sent()
         finally:
-            self._connection._dispatcher.finish(exchange)
+            self._connection.dispatcher.finish(exchange)
 
 
 def _exchange_of(call: Call) -> ServerExchange:
@@ -186,6 +171,6 @@ def _exchange_of(call: Call) -> ServerExchange:
     return exchange
 
 
-async def _raised(error: BaseException) -> None:
-    """An error that is nobody's business but the loop's, as that of a task."""
+async def _reraise(error: BaseException) -> None:
+    """Raise an error in a task, so that the loop's exception handler logs it."""
     raise error

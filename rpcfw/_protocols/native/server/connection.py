@@ -1,6 +1,6 @@
 """The server's end of a connection: the handshake, a client that is refused or asked to leave, and a link that is lost.
 
-Its calls are run by `server_requests`.
+Its calls are run by `requests`.
 """
 
 from __future__ import annotations
@@ -8,20 +8,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from rpcfw._core.call import Call, enter_call
-from rpcfw._core.codec import size_of
 from rpcfw._core.limits import ConnectionLimits
-from rpcfw._core.observers.observation import Observation
-from rpcfw._core.observers.observer import Side
-from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
-from rpcfw._protocols.dispatcher.result_error import result_error
-from rpcfw._protocols.native.frame_writer import COPIED_BYTES
+from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.compiled_requests import compiled_requests
-from rpcfw._protocols.native.server.exchange import MethodTable, ServerExchange
+from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.server.requests import ServerRequests
 from rpcfw._protocols.native.session import Session
-from rpcfw._protocols.native.wire.frames import METADATA_HEAD_BYTES
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, ProtocolError
 
@@ -62,7 +55,7 @@ class ServerConnection(ServerRequests):
         self.greeted = False
         self._sent_away = False
         unexpected = self._unexpected
-        self._compiled = compiled_requests(self) if type(self) is ServerConnection else None
+        self._compiled = compiled_requests(self)
         session.handle(
             [
                 self._hello,
@@ -103,7 +96,7 @@ class ServerConnection(ServerRequests):
         self.greeted = True
         self.session.writer.limits = Hello.unpack(body).settings
         self.session.link.write(self._table.hello.pack())
-        if self._dispatcher.draining:
+        if self.dispatcher.draining:
             self.send_away("the server is shutting down")
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
@@ -115,49 +108,8 @@ class ServerConnection(ServerRequests):
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
         for exchange in list(self._exchanges.values()):
-            self._silence(exchange)
-            exchange.orphaned = True
-            if not exchange.codec.spec.oneway:  # nobody waits for the result of those, so they go on
+            self._orphan(exchange)
+            if not exchange.codec.spec.oneway:  # no caller waits for one-way calls, so they continue
                 self._cancel(exchange)
         if not self._exchanges:
             self._end()
-
-
-class ObservedConnection(ServerConnection):
-    """A connection to a server with observers."""
-
-    async def _run(self, exchange: ServerExchange, entry: ServedMethod, call: Call, size: int) -> None:
-        """As `ServerRequests._run`, for observers as well."""
-        enter_call(call)
-        if call.metadata_bytes:
-            size -= len(call.metadata_bytes) + METADATA_HEAD_BYTES
-        dispatcher = self._dispatcher
-        observers = dispatcher.observers
-        exchange.observation = seen = Observation(
-            call, Side.SERVER, observers.clock(), 0.0, self.session.peer_name, 0, size, observers=observers
-        )
-        try:
-            seen.begin()
-            try:
-                function, encode = entry.function, entry.encode
-                result = await (function(*call.arguments) if function is not None else entry.handler(call))
-                try:
-                    body = encode(result)
-                except Exception as error:
-                    raise result_error(entry.codec, entry.written, error, result) from None
-                if type(body) is bytes and len(body) < COPIED_BYTES and exchange.reply_metadata is None:
-                    seen.reply_bytes = len(body)
-                    if not exchange.silent:
-                        self.session.writer.reply(exchange.stream, body)
-                else:
-                    seen.reply_bytes = size_of(body)
-                    if not exchange.silent:
-                        self.replies.send(exchange, body)
-            except BaseException as error:
-                if dispatcher.failed(exchange, entry, error):
-                    raise
-            if exchange.held:
-                await self.replies.until_sent(exchange)
-        finally:
-            del seen  # which may have an error, whose traceback has this frame: a reference cycle
-            dispatcher.finish(exchange)

@@ -8,11 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.observers.server import ServerObservers
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.resources import Resources
-from rpcfw._protocols.native.server.connection import ObservedConnection, ServerConnection
-from rpcfw._protocols.native.server.counted import CountedConnection
+from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.server.limits import Limits
 from rpcfw.errors import Code
@@ -38,7 +36,6 @@ class ServerConnections:
         report_load: what clients are told with the answers to their heartbeats.
 
     Attributes:
-        observers: those who look at the calls.
         leaving: when each connection was asked to go that was.
     """
 
@@ -53,7 +50,6 @@ class ServerConnections:
         self._limits = limits
         self._resources = resources
         self.table = table
-        self.observers = ServerObservers(())
         self._dispatcher = dispatcher
         self._report_load = report_load
         self._listeners: list[Listener] = []
@@ -118,12 +114,7 @@ class ServerConnections:
     def accept(self) -> asyncio.BufferedProtocol:
         """The receiver of a new link."""
         limits = self._limits
-        connect: type[ServerConnection] = ServerConnection
-        if self.observers.has_fast_path:
-            connect = CountedConnection
-        elif self.observers.all:
-            connect = ObservedConnection
-        connection = connect(
+        connection = ServerConnection(
             self._resources,
             limits.connection,
             self.table,
@@ -131,8 +122,6 @@ class ServerConnections:
             on_open=self._opened,
             on_closed=self._gone,
         )
-        if isinstance(connection, CountedConnection):
-            connection.look(self.observers)
         connection.session.guard_pings(limits.min_ping_interval_s)
         connection.session.wait_for_reader()
         connection.session.load = self._report_load

@@ -1,27 +1,38 @@
-"""The table of a server's methods, and one call in progress on a connection."""
+"""The table of a server's methods, and one call in progress on a connection, which sends its own reply."""
 
 # pyright: reportGeneralTypeIssues=false
 # (it counts the fields of the base before those of ServerExchange, and msgspec after them, as they are given by name)
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Mapping, Sequence
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-from rpcfw._core.codec import MessageError, size_of
+from rpcfw._core.codec import Encoded, MessageError, size_of
 from rpcfw._core.metadata import Metadata, pack_metadata
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.speedups import choice
-from rpcfw._protocols.dispatcher import ServedMethod, ServerContext
+from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
-from rpcfw._protocols.native.streams import ItemReceiver, ItemSender
+from rpcfw._protocols.native.failures import pack_told
+from rpcfw._protocols.native.frame_writer import COPIED_BYTES
+from rpcfw._protocols.native.session import Session
+from rpcfw._protocols.native.streams import HELD_BYTES, ItemReceiver, ItemSender
+from rpcfw._protocols.native.wire.frames import (
+    END,
+    ERROR,
+    METADATA,
+    REFUSED,
+    REPLY,
+    RESET,
+    pack_error,
+    with_metadata,
+)
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, RpcError
-
-if TYPE_CHECKING:
-    from rpcfw._protocols.native.server.requests import ServerRequests
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -29,21 +40,14 @@ class MethodTable:
     """The methods of a server by number, as the handshake says.
 
     Attributes:
-        plain: those whose calls a connection opens itself, in few instructions.
-        compiled: the same by number, for the compiled core; None for the others.
+        compiled: the unary methods by number, for the compiled core; None for the others.
     """
 
     entries: Sequence[ServedMethod | None]
     hello: Hello
-    plain: dict[int, ServedMethod] = dataclasses.field(init=False, default_factory=dict)
     compiled: list[Any] = dataclasses.field(init=False, default_factory=list)
 
     def __post_init__(self) -> None:
-        self.plain.update(
-            (number, entry)
-            for number, entry in enumerate(self.entries)
-            if entry is not None and entry.is_plain
-        )
         if choice.compiled is not None:
             self.compiled.extend(map(self._compiled, self.entries))
 
@@ -56,6 +60,16 @@ class MethodTable:
         )
 
 
+class Connection(Protocol):
+    """The connection that a call arrived on."""
+
+    session: Session
+    dispatcher: Dispatcher
+
+    def forget(self, exchange: ServerExchange) -> None:
+        """Remove a call whose handler has ended."""
+
+
 class ServerExchange(ServerContext, eq=False):
     """One call in progress on a connection, from its request to the end of its handler.
 
@@ -65,7 +79,7 @@ class ServerExchange(ServerContext, eq=False):
         context: of its handler, where the compiled core runs that and observers have been told of it.
     """
 
-    connection: ServerRequests
+    connection: Connection
     codec: MethodCodec
     stream: int
     silent: bool = False
@@ -95,16 +109,48 @@ class ServerExchange(ServerContext, eq=False):
             )
         self.reply_metadata = merged
 
-    def reply(self, method: ServedMethod, result: Any) -> Awaitable[None] | None:
-        """Send what the handler returned."""
+    def reply(self, method: ServedMethod, result: Any, body: Encoded | None = None) -> Awaitable[None] | None:
+        """Send what the handler returned. Pass `body` if the result is already encoded.
+
+        Raises RpcError if the result does not fit its type, is too large, or no memory is left for it.
+        """
         if self.sender is not None:
             return self._send_items(self.sender, method, result)
-        body = method.encoded(result)
+        if body is None:
+            encode = method.encode
+            try:
+                body = encode(result)
+            except Exception as error:
+                raise result_error(method.codec, method.written, error, result) from None
+        if type(body) is bytes and (size := len(body)) < COPIED_BYTES and self.reply_metadata is None:
+            if not self.silent:
+                self.connection.session.writer.reply(self.stream, body)
+        else:
+            size = size_of(body)
+            if not self.silent:
+                self._send_checked(body)
         if self.observation is not None:
-            self.observation.reply_bytes = size_of(body)
-        if not self.silent:
-            self.connection.replies.send(self, body)
+            self.observation.reply_bytes = size
         return None
+
+    def _send_checked(self, body: Encoded) -> None:
+        flags, session = END, self.connection.session
+        if self.reply_metadata:
+            flags, head = flags | METADATA, _metadata_head(self.reply_metadata)
+            body = head + body if isinstance(body, bytes) else [head, *body]
+        size, limit = size_of(body), session.writer.limits.max_message_bytes
+        if size > limit:
+            raise RpcError(
+                Code.RESOURCE_EXHAUSTED,
+                f"{self.codec.path}: a result of {size:,} bytes is over the {limit:,} that the client "
+                "accepts; return a stream, or raise max_message_bytes there",
+            )
+        if size >= HELD_BYTES or self.reply_metadata:
+            session.budget.give(self.held)  # the request's memory; its handler has ended
+            self.held = 0
+        if size >= HELD_BYTES:
+            self.connection.dispatcher.hold(self, size)
+        session.writer.send(REPLY, flags, 0, self.stream, 0, body)
 
     async def _send_items(self, sender: ItemSender, method: ServedMethod, result: Any) -> None:
         if not hasattr(result, "__aiter__"):
@@ -114,19 +160,54 @@ class ServerExchange(ServerContext, eq=False):
         except MessageError as error:
             raise result_error(method.codec, method.written, error) from None
         if not self.silent:
-            self.connection.replies.send(self, b"")
+            self._send_checked(b"")
 
     def fail(self, method: ServedMethod | None, error: Exception, *, refused: bool) -> None:
         """Send why the call has failed."""
-        self.connection.replies.send_failure(self, error, refused=refused)
+        if self.silent:
+            return
+        writer, body = self.connection.session.writer, pack_told(self.codec, error)
+        if writer.drop(self.stream):  # in the middle of a large item, the client would misread a REPLY
+            self._reset(b"the handler was cancelled while it sent an item")
+            return
+        flags, limit = END | ERROR | (REFUSED if refused else 0), writer.limits.max_message_bytes
+        if self.reply_metadata and len(body) <= limit:
+            flags, body = flags | METADATA, _metadata_head(self.reply_metadata) + body
+        if len(body) > limit:
+            flags &= ~METADATA
+            message = f"an error of {len(body):,} bytes is over the {limit:,} that the client accepts"
+            body = pack_error(RpcError(Code.RESOURCE_EXHAUSTED, f"{self.codec.path}: {message}"))
+        writer.send(REPLY, flags, 0, self.stream, 0, body)
 
     async def until_sent(self) -> None:
-        """Wait until a large reply is out or given up."""
-        await self.connection.replies.until_sent(self)
+        """Wait until a large reply has been sent or dropped. Its memory counts until then."""
+        writer = self.connection.session.writer
+        try:
+            if writer.is_sending(self.stream):
+                await writer.sent(self.stream)
+            else:
+                await writer.ready()
+        except asyncio.CancelledError:
+            if writer.is_sending(self.stream):  # otherwise it would stay queued without being counted
+                writer.drop(self.stream)
+                self._reset(b"the reply could not be sent in time")
+            raise
+
+    def _reset(self, reason: bytes) -> None:
+        is_late = asyncio.get_running_loop().time() >= self.deadline
+        code = Code.DEADLINE_EXCEEDED if is_late else Code.CANCELLED
+        self.connection.session.writer.send(RESET, 0, 0, self.stream, int(code), reason)
 
     def finish(self) -> None:
         """Nothing of the call is left."""
-        for end in (self.receiver, self.sender):
-            if end is not None:
-                end.traffic = None  # which may have an error, whose traceback has that end: a reference cycle
+        # The observation may hold an error whose traceback refers to a stream's end: a reference cycle.
+        if self.sender is not None:
+            self.sender.traffic = None
+        if self.receiver is not None:
+            self.receiver.traffic = None
+            self.receiver.drop()
         self.connection.forget(self)
+
+
+def _metadata_head(metadata: Metadata) -> bytes:
+    return with_metadata(pack_metadata(metadata), b"")
