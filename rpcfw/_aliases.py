@@ -130,25 +130,22 @@ class _AliasImporter:
     """The finder and loader of old module paths."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        current = _current_path(name)
         loader: Any = self  # importing `importlib.abc.Loader` would slow down `import rpcfw`
-        return None if current is None else ModuleSpec(name, loader, loader_state=current)
+        return ModuleSpec(name, loader) if _current_path(name) else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        assert module.__spec__ is not None
-        current = importlib.import_module(module.__spec__.loader_state)
-        moved = NAMES.get(module.__name__, {})
-        if not moved and not hasattr(current, "__path__"):
+        current = importlib.import_module(str(_current_path(module.__name__)))
+        moved, is_package = NAMES.get(module.__name__, {}), hasattr(current, "__path__")
+        if not moved and not is_package:
             # Use the same object, so that `mock.patch` works through either path.
             sys.modules[module.__name__] = current
             return
         # A package needs an object of its own, because the import system sets its submodules as attributes.
         exported = getattr(current, "__all__", [name for name in vars(current) if not name.startswith("_")])
         submodule = submodule_getter(module.__name__)
-        is_package = hasattr(current, "__path__")
 
         def get(name: str) -> Any:
             if name in moved:
@@ -159,5 +156,6 @@ class _AliasImporter:
             return getattr(current, name)
 
         vars(module).update(__doc__=current.__doc__, __all__=[*exported, *moved], __getattr__=get)
+        vars(module)["__dir__"] = lambda: [*dir(current), *moved]
         if is_package:
             module.__path__ = []

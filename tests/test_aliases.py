@@ -18,6 +18,7 @@ def test_an_old_path_has_the_objects_of_the_current_module(old, new):
     alias, current = importlib.import_module(old), importlib.import_module(new)
     names = [name for name, value in vars(current).items() if callable(value) and not name.startswith("_")]
     assert [name for name in names if getattr(alias, name) is not getattr(current, name)] == []
+    assert {*names} <= {*dir(alias)}
 
 
 @pytest.mark.parametrize("old", NAMES)
