@@ -187,7 +187,7 @@ def test_it_makes_exactly_the_calls_that_it_reports(bench: Bench, options: list[
     assert told["calls_per_s"] == pytest.approx(333 / told["duration_s"], rel=0.01)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--processes", "2"]])
 def test_the_warm_up_is_not_counted(bench: Bench, options: list[str]) -> None:
     before = bench.made()

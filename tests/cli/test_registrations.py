@@ -137,6 +137,7 @@ def test_a_wildcard_address_is_not_listed_but_what_is_advertised_is(
     assert [entry["endpoint"] for entry in entries(listed)] == ["tcp://shop.test:7000?zone=b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
 def test_a_registry_that_takes_no_registrations_ends_it_with_the_reason(
     start: Start, workers: tuple[str, ...]
@@ -170,6 +171,7 @@ def test_options_that_cannot_be_used_exit_with_2_before_anything_starts(
     assert said in done.err
 
 
+@pytest.mark.slow
 def test_the_hint_of_a_server_at_all_addresses_is_one_that_works(start: Start, rpcfw: Rpcfw) -> None:
     running = start("run", "shop.py", "--listen", "tcp://0.0.0.0:0")
     hint = running.wait_for("call it: ")

@@ -104,6 +104,7 @@ async def call_in_progress(
     return task
 
 
+@pytest.mark.slow
 async def test_a_signal_lets_calls_in_progress_end_and_the_exit_code_is_0(folder: Path, start: Start) -> None:
     os.mkfifo(folder / "fifo")
     running = start("run", "shop.py", *FREE_PORT)

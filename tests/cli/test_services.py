@@ -232,6 +232,7 @@ def test_nothing_registered_is_no_error(rpcfw: Rpcfw, listed: Path) -> None:
     assert "no server of shop.Tea is registered" in named.err
 
 
+@pytest.mark.slow
 def test_a_registry_that_cannot_be_asked_is_told(rpcfw: Rpcfw, shop: str, listed: Path) -> None:
     listed.rmdir()
     away = rpcfw("services", "-r", f"folder://{listed}")

@@ -39,6 +39,7 @@ def test_services_are_listed_in_aligned_columns(at_shop: Rpcfw) -> None:
         assert heads.index(head) == row.index(cell)
 
 
+@pytest.mark.slow
 def test_a_listing_for_programs_names_the_methods(at_shop: Rpcfw) -> None:
     (service,) = json.loads(at_shop("list", "--json").out)
     assert service["methods"][:2] == ["get", "place"]
@@ -68,6 +69,7 @@ def test_one_method_is_described_with_its_own_messages_alone(at_shop: Rpcfw) -> 
     assert list(described["methods"]) == ["watch"]
 
 
+@pytest.mark.slow
 def test_constraints_and_defaults_are_described_and_the_call_to_try_is_right(
     start: Start, folder: Path, rpcfw: Rpcfw
 ) -> None:
@@ -92,6 +94,7 @@ def test_constraints_and_defaults_are_described_and_the_call_to_try_is_right(
     assert rpcfw(*shlex.split(line)[2:]).out == "3 texttt\n"
 
 
+@pytest.mark.slow
 def test_a_schema_is_what_check_compares(at_shop: Rpcfw, rpcfw: Rpcfw, folder: Path) -> None:
     schema = at_shop("describe", "shop.Orders", "--schema").out
     assert at_shop("describe", "--schema").out == schema  # it is the only service

@@ -53,6 +53,7 @@ def test_a_method_is_called_at_a_server_that_the_registry_lists(at_list: Rpcfw) 
     assert at_list("call", "shop.Orders.double", stdin="1\n2\n").out == "2\n4\n"
 
 
+@pytest.mark.slow
 def test_a_call_goes_round_a_server_that_cannot_be_reached(at_list: Rpcfw, listed: Path) -> None:
     enlist(listed, NOBODY)
     assert at_list("call", "shop.Orders.get", "order_id=7", "--json").code == 0

@@ -181,6 +181,7 @@ def test_workers_end_when_their_supervisor_is_killed(start: Start) -> None:
         assert f"the supervisor is gone: worker {pid} drains and ends" in running.text
 
 
+@pytest.mark.slow
 def test_a_worker_ends_even_if_its_supervisor_died_before_it_had_listened(folder: Path) -> None:
     ours, theirs = socket.socketpair()
     with theirs:

@@ -152,7 +152,7 @@ async def command(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
         await process.wait()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_signal_ends_the_command_although_somebody_watches(number: signal.Signals) -> None:
     async with command("--listen", "tcp://127.0.0.1:0", "--lease", "3") as process:
@@ -174,7 +174,7 @@ async def test_a_signal_ends_the_command_although_somebody_watches(number: signa
         assert f"{number.name}: draining" in (await process.stdout.read()).decode()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [

@@ -108,6 +108,7 @@ def test_a_leader_that_is_told_to_end_hands_over_at_once() -> None:
     simulate(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_renewals_write_nothing_and_who_stops_renewing_goes_after_a_lease() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):
@@ -204,6 +205,7 @@ def test_a_name_has_one_owner_although_members_cannot_reach_each_other() -> None
     simulate(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_all_lose_their_power_and_know_everything_afterwards() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):

@@ -217,6 +217,7 @@ async def fails_at(operation, seed, how):
     return happened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_crash_between_any_two_operations_loses_nothing_that_was_synced(seed):
     operation, happened = 0, True

@@ -9,6 +9,7 @@ from rpcfw.testing import simulate
 from tests.raft.members import Cluster, WordService, address
 
 
+@pytest.mark.slow
 def test_a_new_member_gets_the_log_before_it_votes_and_one_that_was_removed_is_quiet():
     async def scenario(simulation):
         cluster = Cluster(simulation, compact_after_bytes=1000, keep_entries=5)

@@ -25,6 +25,7 @@ def test_a_scenario_notices(mutant, scenario):
         assert play(text) != text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", ["ack_before_sync", "local_reads", "reads_before_the_no_op"])
 def test_random_seeds_notice(mutant):
     assert found_by(mutant, range(60))

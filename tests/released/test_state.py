@@ -31,6 +31,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return shutil.copytree(request.param / "stored", tmp_path / "stored")
 
 
+@pytest.mark.slow
 async def test_raft_members_continue_from_their_snapshots_and_journals(stored: Path) -> None:
     words = [b"tea", b"milk", b"sugar", b"lemon", b"honey"]
     async with state.raft_cluster(stored / "raft") as (leader, machines):
@@ -45,6 +46,7 @@ async def test_raft_members_continue_from_their_snapshots_and_journals(stored: P
         assert machines[state.VOTERS.index(leader.status.address)].words == words
 
 
+@pytest.mark.slow
 async def test_a_replicated_registry_continues_from_its_folder(stored: Path) -> None:
     added = dataclasses.replace(state.REGISTRATION, service="shop.Stock")
     async with state.registry(stored / "registry") as (_, url):
@@ -74,6 +76,7 @@ def test_a_store_continues_from_its_snapshot(stored: Path) -> None:
     assert ([*store.entries], store.holder("lock")) == (["kept"], 2)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
 @pytest.mark.parametrize("log", ["sqlite", "journal", "snapshot"])
 async def test_unfinished_transactions_are_completed(stored: Path, log: str, commit: bool) -> None:

@@ -134,6 +134,7 @@ async def test_what_implements_a_method_need_not_be_a_function(made: Any, where:
         assert await stub.get(7) == (where, 7)
 
 
+@pytest.mark.slow
 async def test_a_decorated_coroutine_function_runs_in_another_process_too() -> None:
     async with rpcfw.serve(Computing(), limits=QUIET) as server, rpcfw.connect(server.endpoint) as client:
         stub: Any = client.stub(Computing)

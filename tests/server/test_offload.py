@@ -80,6 +80,7 @@ async def test_a_class_that_cannot_be_made_without_arguments_is_told_so(
     assert "missing 1 required positional argument: 'size'" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_process_that_dies_fails_its_call_and_the_next_call_gets_a_new_one(stub: Any) -> None:
     pid = await stub.pid()
     error = await failure(stub.die())
@@ -95,6 +96,7 @@ class Broken(Executor):
         raise BrokenProcessPool("a child process terminated abruptly")
 
 
+@pytest.mark.slow
 async def test_processes_that_died_idle_cost_no_call(server: rpcfw.Server, stub: Any) -> None:
     server._executors._processes = Broken()
     assert await stub.pid() != os.getpid()

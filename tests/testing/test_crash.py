@@ -179,6 +179,7 @@ READY = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("left", "rings"),
     [*((left, "before") for left in (*LEFT, about_to_go_on, about_to_call_a_thread)), *READY],

@@ -68,6 +68,7 @@ def test_a_replay_shows_the_reply_that_came_twice() -> None:
     assert rows(whole, f"ended: {other}: ({other}|[A-Z_]+)$")  # at the same time, or given up meanwhile
 
 
+@pytest.mark.slow
 def test_a_replay_shows_that_a_handler_ran_on_when_its_call_was_given_up() -> None:
     _, lines = found("no_handler_outlives_its_call")
     left = re.search(r"1 handlers outlive their calls: (call-\d+)$", lines[-1])

@@ -111,6 +111,7 @@ def test_a_failure_shows_the_end_of_the_timeline_of_its_seed(session: Session) -
     result.stdout.no_fnmatch_line("*step: 99")
 
 
+@pytest.mark.slow
 def test_a_failure_shows_the_faults_that_were_injected(session: Session) -> None:
     result = session(
         """
@@ -395,6 +396,7 @@ class TestClass:
 """
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("where", ["conftest", "module"])
 @pytest.mark.parametrize("name", ["simulation", "virtual_clock", "rpcfw_memory", "rpcfw_registry"])
 def test_a_fixture_of_the_project_with_the_same_name_is_the_projects(
@@ -497,6 +499,7 @@ def test_the_help_of_pytest_shows_the_options(session: Session) -> None:
     assert re.search(r"--rpcfw-seeds=?\s?N", result.stdout.str())
 
 
+@pytest.mark.slow
 def test_a_call_that_fails_is_shown_where_the_test_made_it(session: Session) -> None:
     failing = """
 async def test_it(rpcfw_memory, virtual_clock):

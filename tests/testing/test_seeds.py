@@ -136,6 +136,7 @@ def test_chance_of_the_random_module_comes_from_the_seed_and_is_put_back() -> No
     assert drawn[0] == drawn[1] != drawn[2]
 
 
+@pytest.mark.slow
 def test_what_a_run_has_left_is_freed_before_the_next() -> None:
     left: list[weakref.ref[Simulation]] = []
 
@@ -191,6 +192,7 @@ def test_a_file_in_a_package_is_imported_as_a_part_of_it(target: Target, tmp_pat
 # ------------------------------------------------------------------------------------------------ many seeds
 
 
+@pytest.mark.slow
 def test_a_sweep_gives_for_each_seed_what_playing_it_alone_gives(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("passes"), range(10, 20), jobs=2)))
     assert sorted(outcomes) == list(range(10, 20))

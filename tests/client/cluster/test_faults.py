@@ -100,6 +100,7 @@ def test_a_host_that_lost_its_power_is_found_by_heartbeats_and_back_after_its_st
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 def test_heartbeats_come_no_more_often_than_a_server_bears() -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)

@@ -154,6 +154,7 @@ def test_a_server_that_refuses_connections_is_asked_ever_more_slowly() -> None:
         simulate(scenario, seed)
 
 
+@pytest.mark.slow
 def test_a_server_that_breaks_what_it_has_accepted_is_asked_ever_more_slowly() -> None:
     async def scenario(simulation: Simulation) -> None:
         world = World(simulation, servers=0)

@@ -111,6 +111,7 @@ def test_an_offset_arrives_as_the_same_instant_in_utc() -> None:
     assert plan_of(datetime).decode(msgspec.msgpack.encode(AT.astimezone(timezone.utc).isoformat())) == AT  # noqa: UP017
 
 
+@pytest.mark.slow
 @given(
     st.integers(-(1 << 63), (1 << 64) - 1),
     st.binary(max_size=50),

@@ -99,6 +99,7 @@ def sell(sku: str) -> None:
     raise OutOfStock(sku=sku, left=0)
 
 
+@pytest.mark.slow
 def test_a_declared_error_leaves_a_process_pool_as_itself_and_does_not_break_it() -> None:
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         for sku in ("tea", "milk"):

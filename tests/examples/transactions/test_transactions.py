@@ -59,7 +59,7 @@ def test_an_order_changes_all_three_databases_or_none(shop: Any) -> None:
     simulate(buy)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @shops
 @pytest.mark.seeds(2)
 async def test_the_money_is_all_there_after_crashes_and_late_calls(simulation: Simulation, shop: Any) -> None:

@@ -167,6 +167,7 @@ async def test_calls_that_take_long_on_the_loop_are_not_refused_while_they_come_
             await engine.compute(0.05)
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_a_load_that_can_be_done_is_done_and_leaves_the_limit_alone() -> None:
     limit = AdaptiveLimit()

@@ -414,6 +414,7 @@ async def test_a_call_whose_thread_has_not_ended_counts_as_running(served: Serve
     served.service.thread_gate.set()
 
 
+@pytest.mark.slow
 async def test_computing_code_runs_in_a_process_of_its_own(here: Place) -> None:
     computing = Computing()
     stub = cast(Any, here.connect(await here.serve(computing)).stub(Computing))

@@ -92,6 +92,7 @@ async def test_sigterm_with_a_thousand_calls_in_flight_loses_none() -> None:
         assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
 
 
+@pytest.mark.slow
 async def test_when_the_server_is_killed_every_pending_call_fails_at_once() -> None:
     async with server_process() as (process, url), rpcfw.connect(url, timeout_s=None) as client:
         stub = client.stub(Parting)

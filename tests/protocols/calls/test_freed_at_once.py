@@ -17,6 +17,7 @@ KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.val
 TURNS_TO_END = 10
 
 
+@pytest.mark.slow_cases
 @KIND
 @pytest.mark.parametrize("step", [Step.DECLARED, Step.UNDECLARED, Step.REFUSE, Step.WAIT])
 async def test_the_error_of_a_call_is_freed_with_whoever_caught_it(

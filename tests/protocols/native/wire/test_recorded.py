@@ -200,6 +200,7 @@ def test_a_stream_that_comes_byte_by_byte_gives_the_same_frames(scene: str, side
     assert plain(frames) == list(joined(split(data)))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_stream_cut_into_any_pieces_gives_the_same_frames(data: st.DataObject) -> None:
     scene, side = data.draw(st.sampled_from(SIDES))
@@ -214,6 +215,7 @@ def test_a_stream_cut_into_any_pieces_gives_the_same_frames(data: st.DataObject)
     assert plain(frames) == list(joined(split(stream)))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_mutated_stream_gives_frames_or_a_named_violation_and_keeps_no_memory(data: st.DataObject) -> None:
     scene, side = data.draw(st.sampled_from(SIDES))
