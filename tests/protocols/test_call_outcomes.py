@@ -12,6 +12,7 @@ import inspect
 import logging
 import traceback
 
+import msgspec
 import pytest
 from prometheus_client import CollectorRegistry
 
@@ -19,6 +20,7 @@ import rpcfw
 from rpcfw import Code, RpcError, Side
 from rpcfw._core.observers.observer import CallCounter
 from rpcfw._core.speedups import FORM
+from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw.telemetry import AccessLog, PrometheusMetrics
 from rpcfw.transport import default_transports
 from tests.protocols.calls.place import assert_idle, assert_unused, until
@@ -344,3 +346,46 @@ async def test_a_handler_is_cancelled_when_its_caller_is_gone(setup):
     assert calling.exception().code is Code.UNAVAILABLE
     await setup.check(Code.CANCELLED, Code.UNAVAILABLE)
     assert setup.shop.cancellations == 1
+
+
+async def test_a_middleware_can_wrap_the_server_context():
+    @dataclasses.dataclass(frozen=True)
+    class Forwarded:
+        inner: object
+        peer: str = "behind a proxy"
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+    def forward(handler):
+        return lambda call: handler(msgspec.structs.replace(call, exchange=Forwarded(call.server_context)))
+
+    async with rpcfw.serve(Shop(), middleware=[forward]) as server, rpcfw.connect(server.endpoint) as client:
+        assert await client.stub(Shop).end("result") == b"ok"
+
+
+async def test_an_observer_does_not_see_a_call_that_only_another_one_wants():
+    class AlwaysSkips(Recorder):
+        def skip(self, call):
+            return call
+
+    observers = [AlwaysSkips(Side.SERVER), NeverSkips(Side.SERVER)]
+    async with rpcfw.serve(Shop(), observers=observers) as server, rpcfw.connect(server.endpoint) as client:
+        await client.stub(Shop).end("result")
+    assert [observer.begun for observer in observers] == [0, 1]
+
+
+async def test_a_large_reply_is_counted_before_the_client_has_read_it(monkeypatch):
+    counter, counted = Counter(Side.SERVER), []
+    until_sent = ServerExchange.until_sent
+
+    def record(exchange):
+        counted.append(len(counter.totals()[1]))
+        return until_sent(exchange)
+
+    monkeypatch.setattr(ServerExchange, "until_sent", record)
+    async with rpcfw.serve(Shop(), observers=[counter]) as server, rpcfw.connect(server.endpoint) as client:
+        for _ in range(3):
+            await client.stub(Shop).end("large")
+    assert counted == [1, 2, 3]
+    assert counter.totals()[:2] == (3, [None] * 3)

@@ -101,17 +101,20 @@ class Observation(ObservedCall):
     observers: Observers = _NOBODY
     begun: Sequence[tuple[Observer, Any]] = ()
 
-    def begin(self) -> None:
-        """Tell that it begins, and of the items that have come before."""
+    def begin(self, only: Sequence[Observer] = ()) -> None:
+        """Notify all observers, or `only` these, that the call begins, and of the items that arrived before."""
         observers = self.observers
         self.begun = begun = []
-        for observer in observers.each:
+        for observer in only or observers.each:
             try:
                 begun.append((observer, observer.begin(self)))
             except Exception as error:
                 observers.log(observer, error)
         if self.items_received and observers.counts_items:
             self._tell_items(self.items_received, is_sent=False)
+
+    def replied(self) -> None:
+        """Note that a large reply is queued. The call ends when the reply has been sent."""
 
     def end(self, error: BaseException | None = None) -> None:
         """Tell that it has ended, once."""

@@ -54,19 +54,21 @@ class ServerObservers(Observers):
         if len(others) == 1:
             self.skips_served = shortcut_of(others[0], "skips_served")
 
-    def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall | None:
-        """Return the observation of a small unary call, or None if the call needs a full `Observation`."""
+    def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
+        """Return the observation of a small unary call."""
+        observers, counter = self.skipping, None
         if not self.has_fast_path:
-            return None
-        try:
-            counter = self.counters[method]
-        except KeyError:
-            counter = self.counters[method] = counter_of(self.counting, method.spec, self)
-        if counter is None and self.counting is not None:
-            return None
+            observers = self
+        elif self.counting is not None:
+            try:
+                counter = self.counters[method]
+            except KeyError:
+                counter = self.counters[method] = counter_of(self.counting, method.spec, self)
+            if counter is None:
+                observers = self
         # All fields are passed by position, because keywords and assignments are much slower on a Struct.
         return CountedCall(
-            call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self.skipping, (), self, counter
+            call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
@@ -88,22 +90,26 @@ class CountedCall(Observation):
     server: Any = None
     counter: CallCounter | None = None
 
-    def begin(self) -> None:
-        """Count the call, and notify the other observers unless all of them skip it."""
+    def begin(self, only: Sequence[Observer] = ()) -> None:
+        """Count the call, and notify the other observers unless they skip it."""
+        clock = self.observers.clock
+        self.began_at = clock()
         if (counter := self.counter) is not None:
             counter.begun += 1
             counter.request_bytes += self.request_bytes
-        if self.observers.each and not self._is_skipped():
-            self.notify()
+        if self.observers.each and (only := self._not_skipping()):
+            Observation.begin(self, only)
 
-    def notify(self) -> None:
-        """Notify the observers that can skip calls that this one begins."""
-        Observation.begin(self)
+    def replied(self) -> None:
+        """Count the outcome now, so that a client that reads slowly does not add to the duration."""
+        begun, self.begun = self.begun, ()
+        self.end()
+        self.begun, self.counter = begun, None
 
     def fail(self, error: BaseException, code: Code, *, refused: bool) -> None:
         """Record a failure, which some observers want to see even though they skipped the call."""
         if self.server.reports_failures and not self.begun:
-            self.notify()
+            Observation.begin(self)
         Observation.fail(self, error, code, refused=refused)
 
     def end(self, error: BaseException | None = None) -> None:
@@ -122,8 +128,12 @@ class CountedCall(Observation):
         if self.begun:
             Observation.end(self, error)
 
-    def _is_skipped(self) -> bool:
-        try:
-            return None not in [observer.skip(self.call) for observer in self.observers.each]
-        except Exception:  # the error is logged if the observer fails again in `begin`
-            return False
+    def _not_skipping(self) -> list[Observer]:
+        wanting = []
+        for observer in self.observers.each:
+            try:
+                if observer.skip(self.call) is None:
+                    wanting.append(observer)
+            except Exception:  # the error is logged if the observer fails again in `begin`
+                wanting.append(observer)
+        return wanting

@@ -249,8 +249,6 @@ class Dispatcher(Counts):
         enter_call(call)  # here, in the task's own context, which ends with it
         try:
             if context.observation is not None:
-                clock = context.observation.observers.clock
-                context.observation.began_at = clock()
                 context.observation.begin()
             try:
                 function = method.function
@@ -262,6 +260,8 @@ class Dispatcher(Counts):
                 if self.failed(context, method, error):
                     raise
             if context.held:
+                if context.observation is not None:
+                    context.observation.replied()
                 await context.until_sent()
         finally:
             self.finish(context)
@@ -304,9 +304,8 @@ class Dispatcher(Counts):
             context.held = 0
         if self._calls:
             self._calls.pop(id(context), None)
-        seen = context.observation
-        context.observation = None  # it may have an error, whose frames have the context
-        if seen is not None:
+        if (seen := context.observation) is not None:
+            context.observation = None  # it may have an error, whose frames have the context
             seen.end()
         context.finish()
 

@@ -135,7 +135,7 @@ def _noting_begin(handler: Handler) -> Handler:
                 call = msgspec.structs.replace(call, exchange=served.server_context)
             enter_call(call)
         context: Any = call.server_context
-        if hasattr(context, "begun"):  # a middleware may have replaced the `ServerContext`
+        if hasattr(type(context), "begun"):  # a middleware may have replaced or wrapped the `ServerContext`
             context.begun = True
         try:
             result = await (function(*call.arguments) if function is not None else handler(call))

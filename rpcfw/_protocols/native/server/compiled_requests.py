@@ -12,7 +12,7 @@ from typing import Any
 
 from rpcfw._core.call import Call
 from rpcfw._core.codec import Encoded
-from rpcfw._core.observers.observation import exact_clock
+from rpcfw._core.observers.observation import Observation, exact_clock
 from rpcfw._core.observers.observer import Side
 from rpcfw._core.observers.server import CountedCall
 from rpcfw._core.speedups import choice
@@ -83,7 +83,7 @@ class _SlowPath:
     def tell(self, call: Call, size: int, context: Context) -> None:
         """Notify observers of a call that they do not skip. This runs in the handler's context, as will `conclude`."""
         _exchange_of(call).context = context
-        self._observe(call, self._observers.clock(), size).notify()
+        Observation.begin(self._observe(call, self._observers.clock(), size))
 
     def goes_on(self, call: Call, task: Any) -> None:
         """Register a call whose handler has suspended, so that it can be cancelled."""
@@ -134,6 +134,8 @@ class _SlowPath:
         finally:
             error = None  # its traceback refers to this frame: a reference cycle
         if exchange.held:
+            if exchange.observation is not None:
+                exchange.observation.replied()
             sending = connection._start_task(
                 self._until_sent(exchange), loop=connection._loop, name=entry.path
             )

@@ -163,10 +163,10 @@ class ServerRequests:
         if not entry.is_plain:
             arguments = self._streams.open(exchange, stream, flags, arguments)
         call = Call(entry.spec, arguments, deadline, metadata, None, exchange)
-        if dispatcher.observers.each:
+        if (observers := dispatcher.observers).each:
             if is_small and entry.is_plain and not is_oneway:
-                exchange.observation = dispatcher.observers.counted(entry, call, self.session.peer_name, size)
-            if exchange.observation is None:
+                exchange.observation = observers.counted(entry, call, self.session.peer_name, size)
+            else:
                 self._observe(exchange, call, size + (len(self.session.head) if is_parted else 0))
         if is_oneway:
             self._silence(exchange)
