@@ -49,7 +49,7 @@ RECOVERIES = [
 
 @pytest.mark.parametrize("recovery", RECOVERIES, ids=["one probe", "three probes"])
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_long_walk_never_leaves_the_model(kind: Kind, recovery: Recovery) -> None:
     seed = 20_004
     print(f"seed {seed}")

@@ -282,7 +282,7 @@ async def test_the_demo_ends_with_its_servers_when_it_is_told_to() -> None:
     assert await demo.wait() == 143
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_the_command_lines_that_the_demo_ends_with_work() -> None:
     async with meeting_place() as found:
         (_, (serve,)), (_, calls) = commands_to_try(found.url)[-2:]

@@ -36,7 +36,7 @@ CHECKS = [
 """All of them, of which those that take long at real processes are left to the slow tests."""
 
 
-@pytest.mark.slow_cases
+@pytest.mark.long_cases
 @pytest.mark.parametrize("check", CHECKS)
 async def test_contract_at_a_real_process(check: Check[Store], place: ServerPlace) -> None:
     await check(place)

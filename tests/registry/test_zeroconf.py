@@ -431,7 +431,7 @@ def flood(count: int, group: str) -> Iterator[bytes]:
         yield templates[number % len(templates)].replace(b"f" * 16, b"%016x" % number)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
     place: NetworkPlace, group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -397,7 +397,7 @@ def test_a_busy_wait_at_one_instant_is_told() -> None:
         run(main)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_timer_that_is_always_due_at_once_is_a_busy_wait() -> None:
     async def main() -> None:
         while True:

@@ -38,7 +38,7 @@ def test_a_scenario_passes_without_its_bug(planted: Planted) -> None:
     assert failed is None, f"seed {failed.simulation.seed}: {failed.outcome().error}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_bug
 def test_a_sweep_names_the_seed_of_a_bug_and_its_replay_fails_alike(
     planted: Planted, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

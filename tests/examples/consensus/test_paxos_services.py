@@ -206,7 +206,7 @@ def test_a_server_says_what_is_wrong_with_its_arguments(monkeypatch, tmp_path):
     assert not (tmp_path / "n1").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_values_survive_the_killing_of_all_processes(tmp_path):
     endpoints = {name: free_url() for name in NAMES}
     servers = [f"{name}={endpoint}" for name, endpoint in endpoints.items()]

@@ -183,7 +183,7 @@ def test_seeds_notice_a_broken_rule(mutant):
     assert found_by(mutant, range(20))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_writes_survive_the_killing_of_all_processes(tmp_path):
     failover, *servers = (free_url() for _ in range(4))
     processes = {}

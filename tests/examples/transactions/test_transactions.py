@@ -108,7 +108,7 @@ def not_closing(self: Guard, action: str) -> str | None:
         "no sync",
     ],
 )
-@pytest.mark.slow
+@pytest.mark.long
 def test_without_a_guard_or_a_sync_it_is_not(
     scheme: str, owner: Any, name: str, mutant: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

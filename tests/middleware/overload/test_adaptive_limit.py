@@ -177,7 +177,7 @@ async def test_a_load_that_can_be_done_is_done_and_leaves_the_limit_alone() -> N
     assert not result.other
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @virtual_time
 async def test_within_seconds_of_an_overload_nothing_is_refused_any_more() -> None:
     async with Run(Engine(workers=10), AdaptiveLimit()) as engine:
