@@ -6,8 +6,14 @@ import re
 import sys
 from collections.abc import Mapping
 
-_TOLD = re.compile(rb"\xabtraceparent\xd9[\x37-\x7f][0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]{2}")
-"""W3C's traceparent in packed metadata, which are a msgpack map."""
+from rpcfw._core.metadata import unpack_metadata
+from rpcfw.errors import RpcError
+
+_TRACEPARENT = re.compile(
+    r"(?!ff)(?P<version>[0-9a-f]{2})-(?!0{32})(?P<trace>[0-9a-f]{32})-(?!0{16})(?P<span>[0-9a-f]{16})"
+    r"-[0-9a-f]{2}(?P<rest>-.*)?"
+)
+"""The traceparent of W3C Trace Context. Only versions after 00 may have further fields."""
 
 
 def trace_of(metadata: bytes) -> Mapping[str, str]:
@@ -21,5 +27,11 @@ def trace_of(metadata: bytes) -> Mapping[str, str]:
         span = trace.get_current_span().get_span_context()
         if span.is_valid:
             return {"trace_id": f"{span.trace_id:032x}", "span_id": f"{span.span_id:016x}"}
-    told = _TOLD.search(metadata) if metadata else None
-    return {"trace_id": told[1].decode(), "span_id": told[2].decode()} if told is not None else {}
+    try:
+        value = unpack_metadata(metadata).get("traceparent") if b"traceparent" in metadata else None
+    except RpcError:  # malformed metadata
+        return {}
+    found = _TRACEPARENT.fullmatch(value.strip(" \t")) if isinstance(value, str) else None
+    if found is None or (found["version"] == "00" and found["rest"]):
+        return {}
+    return {"trace_id": found["trace"], "span_id": found["span"]}

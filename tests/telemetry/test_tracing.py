@@ -1,9 +1,8 @@
-"""Spans of calls: one tree over all hops, with retries and hedges; next to nothing where nothing is sampled."""
+"""Spans of calls: one tree over all hops, with retries and hedges, sampled as OpenTelemetry specifies."""
 
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, ClassVar
@@ -17,7 +16,7 @@ from opentelemetry.trace import StatusCode
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.middleware import Hedge, Retry
-from rpcfw.telemetry import Tracing, unsampled
+from rpcfw.telemetry import Tracing
 from rpcfw.testing._loop.virtual_clock import VirtualClock
 from tests.protocols.calls.place import Place
 from tests.telemetry.conftest import Spans
@@ -232,11 +231,13 @@ async def test_a_trace_that_is_not_sampled_stays_so_over_all_hops(
         await client.stub(Hop).go()
     await place.settle()
     assert nothing.ended() == everything.ended() == ()
-    for hop in (middle, last):
-        assert [str(known["traceparent"])[-3:] for known in hop.metadata] == ["-00", "-00"]
-    assert [known["traceparent"] for known in middle.metadata] == [
-        known["traceparent"] for known in last.metadata
-    ]
+    received, forwarded = (
+        [known["traceparent"].split("-") for known in hop.metadata] for hop in (middle, last)
+    )
+    assert not any(int(flags, 16) & trace.TraceFlags.SAMPLED for *_, flags in received + forwarded)
+    assert [fields[1] for fields in received] == [fields[1] for fields in forwarded]
+    assert len({fields[1] for fields in received}) == 2
+    assert len({fields[2] for fields in received + forwarded}) == 4
 
 
 @pytest.mark.parametrize("sampler", [ParentBased(ALWAYS_ON), ParentBased(ALWAYS_OFF)], ids=["sampled", "not"])
@@ -302,7 +303,7 @@ async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and
     }
 
 
-async def test_a_stub_that_skips_calls_in_advance_samples_the_share_it_is_given(place: Place) -> None:
+async def test_sample_ratio_applies_to_new_traces_only(place: Place) -> None:
     spans = Spans()
     tracing = Tracing(spans.provider, sample_ratio=0.2)
     server = await place.serve(Hop())
@@ -325,21 +326,6 @@ async def test_without_an_sdk_the_callers_trace_is_passed_on(place: Place) -> No
     stub = rpcfw.with_options(place.connect(server).stub(Hop), metadata={"traceparent": told})
     assert await stub.go() == 2
     assert last.metadata == [{"traceparent": told}]
-
-
-def test_the_current_context_is_that_of_opentelemetry_also_where_it_is_no_context_variable(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def go_in_and_out() -> None:
-        context.attach(context.Context({"tenant": "acme"}))
-        assert unsampled.current_context() == {"tenant": "acme"}
-        unsampled.enter_context(context.Context({"tenant": "none"}))
-        assert context.get_value("tenant") == "none"
-
-    contextvars.Context().run(go_in_and_out)
-    assert unsampled.current_context is not unsampled.get_current
-    monkeypatch.setattr(unsampled, "attach", lambda *given: given)
-    assert contextvars.Context().run(unsampled._find_variable) is None
 
 
 def test_a_share_of_traces_is_from_0_to_1() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcfw._core.interface import MethodSpec
@@ -22,17 +22,13 @@ def counts(observer: Observer) -> bool:
     return type(observer).counter is not Observer.counter
 
 
-def shortcut_of(observer: Observer, name: str, *methods: str) -> Any:
-    """The attribute `name` of an observer, which replaces its `skip` with something faster, as in `Tracing`.
+def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
+    """Return the observer's `skips_served` method, which the compiled core calls instead of `skip`.
 
-    None if it has no such attribute, or if a subclass overrides `skip` or one of `methods`: the shortcut would bypass
-    that code.
+    Returns None if there is none, or if a subclass overrides `skip`, because the core would bypass that code.
     """
-    owners = {
-        next(each for each in type(observer).__mro__ if method in vars(each)) for method in ("skip", *methods)
-    }
-    is_own = len(owners) == 1 and "skips_served" in vars(owners.pop())
-    return getattr(observer, name, None) if is_own else None
+    owner = next(each for each in type(observer).__mro__ if "skip" in vars(each))
+    return getattr(observer, "skips_served", None) if "skips_served" in vars(owner) else None
 
 
 class SkippingObserver(Observer):

@@ -6,18 +6,13 @@ Which handlers these are depends on whether the observers count, skip, or want t
 from __future__ import annotations
 
 import asyncio
-import contextvars
-import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-import msgspec
-
 from rpcfw._core.call import Call, Handler, Recover, RetryableHandler, retryable
 from rpcfw._core.interface import CallKind, MethodSpec
-from rpcfw._core.observers.abilities import counter_of, counts, shortcut_of, skips, with_skipping
+from rpcfw._core.observers.abilities import counter_of, counts, skips, with_skipping
 from rpcfw._core.observers.observation import (
-    MadeCall,
     Observers,
     code_of,
     exact_clock,
@@ -63,28 +58,19 @@ class ClientObservers:
 
     def around_calls(self, handler: Handler) -> Handler:
         """The top of the stack, with what sees the calls."""
-        told, skipped = handler, None
+        told = handler
         if self._all_skip:
-            skip = self._told[0].skip if len(self._told) == 1 else self._skip
-            told = observed_calls(handler, self._told)
-            if len(self._told) == 1:
-                skipped = shortcut_of(self._told[0], "skipped_calls")
-                is_told_once = shortcut_of(self._told[0], "is_told_once", "begin", "end")
-                if is_told_once and self._peer and calls is not None and type(handler) is calls.Retrying:
-                    told = _told_once(handler, told, self._told[0], self._peer)
-            told = _unless_skipped(handler, told, skip)
+            told = _unless_skipped(handler, observed_calls(handler, self._told), self._skip)
         elif self._told:
             told = observed_calls(handler, with_skipping(self._told))
-        choice: Any = None if calls is None else calls.Choice
         if self._counting is None:
-            return told if choice is None or skipped is None else choice(skipped, handler, told)
+            return told
         counting = _Counting(
             self._counting, observed_calls(handler, with_skipping([self._counting, *self._told]))
         )
-        otherwise = counting.around(told)
-        if calls is None or type(handler) is not calls.Retrying or (skipped is None and told is not handler):
-            return otherwise
-        top: Handler = choice(skipped, counting.around(handler), otherwise, counting.unary, handler)
+        top = counting.around(told)
+        if calls is not None and type(told) is calls.Retrying:
+            top = calls.Choice(top, counting.unary, told)
         return top
 
     def _skip(self, call: Call) -> Call | None:
@@ -110,52 +96,6 @@ def _unless_skipped(passing: Handler, told: Handler, skip: Callable[[Call], Call
         return told(call) if given is None else passing(given)
 
     return choose
-
-
-def _told_once(handler: Any, told: Handler, observer: Observer, peer: str) -> Handler:
-    """A handler that tells an observer of plain calls, and of their first attempts only when these have failed.
-
-    Args:
-        handler: makes the calls: a `Retrying` of the compiled core.
-        told: makes all others.
-        observer: is told. It does not need to know how many bytes there were.
-        peer: the address that all calls go to.
-    """
-    whole, attempts = Observers([observer], Side.CLIENT), Observers([observer], Side.ATTEMPT)
-
-    def fail(seen: MadeCall, error: BaseException) -> None:
-        """Tell that the first attempt has failed."""
-        seen.attempts = 1
-        assert seen.context is not None
-        context, began = seen.context.copy(), seen.began_at
-        first = MadeCall(seen.call, Side.ATTEMPT, began, 0.0, peer, 1, observers=attempts, context=context)
-        first.begun = [(each, None) for each in attempts.each]
-        first.finish(error)
-
-    def recover(seen: MadeCall, call: Call, began: float, error: RpcError) -> Awaitable[Any]:
-        fail(seen, error)
-        again: Awaitable[Any] = handler.recover(msgspec.structs.replace(call, traffic=seen), began, error)
-        return again
-
-    async def make(call: Call) -> Any:
-        if call.method.kind is not CallKind.UNARY:
-            return await told(call)
-        context = contextvars.copy_context()
-        seen = MadeCall(call, Side.CLIENT, whole.clock(), 0.0, peer, observers=whole, context=context)
-        context.run(seen.begin)
-        seen.peer = ""  # which it has been told
-        try:
-            result = await handler(seen.call, functools.partial(recover, seen))
-        except BaseException as error:
-            if not seen.attempts:
-                fail(seen, error)
-            seen.finish(error)
-            seen.error = None  # whose frames have `seen`: a reference cycle
-            raise
-        seen.finish()
-        return result
-
-    return make
 
 
 class _Attempts(RetryableHandler):

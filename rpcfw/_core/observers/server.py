@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from rpcfw._core.call import Call
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.observers.abilities import counter_of, counts, shortcut_of, skips, with_skipping
+from rpcfw._core.observers.abilities import counter_of, counts, skips, skips_served_of, with_skipping
 from rpcfw._core.observers.observation import Observation, Observers
 from rpcfw._core.observers.observer import CallCounter, Observer, Side
 from rpcfw.errors import Code
@@ -52,7 +52,7 @@ class ServerObservers(Observers):
         self.skipping = Observers(others, Side.SERVER)
         self.skips_served: Callable[[bytes], bool] | None = None
         if len(others) == 1:
-            self.skips_served = shortcut_of(others[0], "skips_served")
+            self.skips_served = skips_served_of(others[0])
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
         """Return the observation of a small unary call."""

@@ -194,11 +194,6 @@ static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
     return PyObject_GetAttr(self->otherwise, name);
 }
 
-static PyMemberDef retrying_members[] = {
-    {"recover", T_OBJECT_EX, offsetof(Retrying, recover), READONLY, NULL},
-    {NULL},
-};
-
 static PyTypeObject Retrying_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Retrying",
     .tp_doc = "Makes the first attempt at a plain call, and leaves others to Python.",
@@ -206,7 +201,6 @@ static PyTypeObject Retrying_Type = {
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
     .tp_new = PyType_GenericNew,
     .tp_init = (initproc)retrying_init,
-    .tp_members = retrying_members,
     .tp_getattro = (getattrofunc)retrying_getattro,
     .tp_vectorcall_offset = offsetof(Retrying, vectorcall),
     .tp_call = PyVectorcall_Call,
@@ -214,76 +208,38 @@ static PyTypeObject Retrying_Type = {
 
 /* ------------------------------------------------------------------------------------------------ observers */
 
-typedef struct {
-    PyObject_HEAD
-    PyObject *metadata, *variable;
-    Py_ssize_t left;
-} SkippedCalls;
-
-HOLDS(SkippedCalls, skipped, metadata, variable)
-
-static PyMemberDef skipped_members[] = {
-    {"left", T_PYSSIZET, offsetof(SkippedCalls, left), 0, NULL},
-    {"metadata", T_OBJECT_EX, offsetof(SkippedCalls, metadata), 0, NULL},
-    {"variable", T_OBJECT_EX, offsetof(SkippedCalls, variable), 0, NULL},
-    {NULL},
-};
-
-static PyTypeObject SkippedCalls_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.SkippedCalls",
-    .tp_doc = "See `plain.SkippedCalls`.",
-    COLLECTED(SkippedCalls, skipped),
-    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
-    .tp_new = PyType_GenericNew,
-    .tp_members = skipped_members,
-};
-
-/* Whether the next call is passed over; -1 for an error. */
-static int skipped_take(SkippedCalls *self) {
-    PyObject *value = NULL;
-    if (self->left <= 0 || self->variable == NULL) return 0; /* without one Python looks at each call */
-    if (PyContextVar_Get(self->variable, NULL, &value) < 0) return -1;
-    int is_empty = value == NULL || (PyDict_Check(value) && PyDict_GET_SIZE(value) == 0);
-    Py_XDECREF(value);
-    self->left -= is_empty;
-    return is_empty;
-}
-
-/* The top of a client's handlers where observers count calls, or pass over them. Stubs do not even call it for most. */
+/* The top handler of a client whose only observer counts calls. Stubs bypass it for most unary calls. */
 typedef struct {
     PyObject_HEAD
     vectorcallfunc vectorcall;
-    SkippedCalls *skipped; /* NULL where nobody wants to be told of calls */
-    PyObject *passing, *otherwise;
-    PyObject *counted; /* what counts the calls of each method; NULL where nobody does */
-    Retrying *direct;  /* makes those */
+    PyObject *otherwise; /* makes and counts all other calls */
+    PyObject *counted;   /* the counter of each unary method */
+    Retrying *direct;    /* makes the calls of these methods */
 } Choice;
 
-HOLDS(Choice, choice, skipped, direct)
+HOLDS(Choice, choice, otherwise, direct)
 
 static PyObject *choice_call(PyObject *callable, PyObject *const *arguments, size_t flags, PyObject *names) {
     return PyObject_Vectorcall(((Choice *)callable)->otherwise, arguments, flags, names);
 }
 
 static int choice_init(Choice *self, PyObject *args, PyObject *keywords) {
-    static char *names[] = {"skipped", "passing", "otherwise", "counted", "direct", NULL};
-    PyObject *skipped, *passing, *otherwise, *counted = NULL, *direct = NULL;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOO|O!O!", names, &skipped, &passing, &otherwise, &PyDict_Type,
-                                     &counted, &Retrying_Type, &direct))
+    static char *names[] = {"otherwise", "counted", "direct", NULL};
+    PyObject *otherwise, *counted, *direct;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OO!O!", names, &otherwise, &PyDict_Type, &counted, &Retrying_Type,
+                                     &direct))
         return -1;
     choice_clear(self);
     self->vectorcall = choice_call;
-    if (Py_TYPE(skipped) == &SkippedCalls_Type) self->skipped = (SkippedCalls *)Py_NewRef(skipped);
-    self->passing = Py_NewRef(passing);
     self->otherwise = Py_NewRef(otherwise);
-    self->counted = Py_XNewRef(counted);
-    self->direct = (Retrying *)Py_XNewRef(direct);
+    self->counted = Py_NewRef(counted);
+    self->direct = (Retrying *)Py_NewRef(direct);
     return 0;
 }
 
 static PyTypeObject Choice_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Choice",
-    .tp_doc = "Has calls passed over that an observer does not want to see, and asks it of the others.",
+    .tp_doc = "A handler that lets stubs count unary calls without calling it.",
     COLLECTED(Choice, choice),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
     .tp_new = PyType_GenericNew,
@@ -382,21 +338,13 @@ static PyObject *stub_call(Stub *self, PyObject *const *arguments, Py_ssize_t co
         if (kind == NULL) goto end;
     }
     if ((deadline = deadline_of(self, timeout_s)) == NULL) goto end;
-    PyObject *handler = self->handler, *metadata = self->metadata, *counter = NULL;
+    PyObject *handler = self->handler, *counter = NULL;
     Choice *choice = Py_TYPE(handler) == &Choice_Type ? (Choice *)handler : NULL;
-    if (choice != NULL && (choice->skipped == NULL || PyBytes_GET_SIZE(metadata) == 0)) {
-        int is_skipped = choice->skipped == NULL ? 1 : skipped_take(choice->skipped);
-        if (is_skipped < 0) goto end;
-        if (is_skipped) {
-            handler = choice->passing;
-            if (choice->skipped != NULL) metadata = choice->skipped->metadata;
-            if (choice->counted != NULL && retrying_is_direct(choice->direct)) {
-                counter = PyDict_GetItemWithError(choice->counted, method);
-                if (counter == NULL && PyErr_Occurred()) goto end;
-            }
-        }
+    if (choice != NULL && choice->counted != NULL && retrying_is_direct(choice->direct)) {
+        counter = PyDict_GetItemWithError(choice->counted, method);
+        if (counter == NULL && PyErr_Occurred()) goto end;
     }
-    PyObject *values[] = {NULL, method, arguments[1], deadline, metadata, self->reply_metadata, Py_None, self->route};
+    PyObject *values[] = {NULL, method, arguments[1], deadline, self->metadata, self->reply_metadata, Py_None, self->route};
     if ((call = PyObject_Vectorcall(make_call, values + 1, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL)) == NULL) goto end;
     if (counter != NULL) {
         Retrying *direct = choice->direct;
@@ -482,8 +430,7 @@ PyMODINIT_FUNC PyInit_calls(void) {
     Py_XDECREF(events);
     if (get_running_loop == NULL) return NULL;
     PyObject *module = PyModule_Create(&definition);
-    PyTypeObject *types[] = {&UntoldCalls_Type, &Pool_Type,  &Retrying_Type, &SkippedCalls_Type,
-                             &Choice_Type,      &Stub_Type, &NodeLoad_Type};
+    PyTypeObject *types[] = {&UntoldCalls_Type, &Pool_Type, &Retrying_Type, &Choice_Type, &Stub_Type, &NodeLoad_Type};
     for (size_t i = 0; module != NULL && i < sizeof types / sizeof *types; i++)
         if (PyModule_AddType(module, types[i]) < 0) Py_CLEAR(module);
     return module;

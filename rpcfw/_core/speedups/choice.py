@@ -23,7 +23,6 @@ if TYPE_CHECKING:
         PollPause,
         Pool,
         Receiver,
-        SkippedCalls,
         Splitter,
         Stub,
         UntoldCalls,
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
         end_well,
     )
 
-_AGREEMENT = 14
+_AGREEMENT = 15
 """Counts what Python and the compiled core expect of each other, as in `compiled.c`.
 
 An editable installation keeps a core that was built from an older source."""
@@ -72,11 +71,10 @@ if not TYPE_CHECKING:
     Caller, Counts, Joiner, Splitter = _form.Caller, _form.Counts, _form.Joiner, _form.Splitter
     CallCounts, PollPause, Receiver = _form.CallCounts, _form.PollPause, _form.Receiver
     Pool, Stub, UntoldCalls = _of_calls.Pool, _of_calls.Stub, _of_calls.UntoldCalls
-    SkippedCalls = _of_calls.SkippedCalls
     NodeLoad, better_of, end_well = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.end_well
 
 __all__ = [
     "FORM", "CallCounts", "Caller", "Counts", "Joiner", "NodeLoad", "PollPause", "Pool", "Receiver",
-    "SkippedCalls", "Splitter", "Stub", "UntoldCalls", "better_of", "calls", "compiled", "end_well",
+    "Splitter", "Stub", "UntoldCalls", "better_of", "calls", "compiled", "end_well",
     "futures", "plain", "records",
 ]  # fmt: skip

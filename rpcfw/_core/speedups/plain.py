@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import struct
 from collections.abc import Callable
-from contextvars import ContextVar
 from types import MemberDescriptorType
 from typing import Any, Final, Protocol
 
@@ -357,25 +356,6 @@ def end_well(statistics: Any, now: float, latency_s: float) -> None:
     """A call in progress has succeeded: see `Statistics.succeeded`."""
     statistics.in_flight -= 1
     statistics.succeeded(now, latency_s)
-
-
-class SkippedCalls:
-    """Calls of a client that an observer passes over, as it knows in advance: they are made without asking it.
-
-    Attributes:
-        left: the number of calls to pass over next,
-        metadata: what each of them carries,
-        variable: and the context variable that has to be empty for that.
-    """
-
-    __slots__ = ("left", "metadata", "variable")
-
-    left: int
-    metadata: bytes
-    variable: ContextVar[Any]
-
-    def __init__(self) -> None:
-        self.left = 0
 
 
 class Stub:

@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
 
 import rpcfw
-from rpcfw.telemetry import tracing
 
 
 @rpcfw.service
@@ -61,23 +58,8 @@ def test_an_interrupt_while_an_observer_is_asked_ends_the_loop() -> None:
     loop.close()
 
 
-async def test_calls_are_made_where_opentelemetry_keeps_its_context_in_its_own_way(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """As with `OTEL_PYTHON_CONTEXT`: the core has no context variable to look at."""
-    monkeypatch.setattr(tracing, "VARIABLE", None)
-    observer = tracing.Tracing(TracerProvider(sampler=ParentBased(TraceIdRatioBased(0))))
-    async with (
-        rpcfw.serve(Greeter(), listen="tcp://127.0.0.1:0") as server,
-        rpcfw.connect(server.endpoint, observers=[observer]) as client,
-    ):
-        greeter = client.stub(Greeter)
-        for _ in range(110):  # the core makes those after the first hundred
-            assert await greeter.hello() == "hello"
-
-
-class Skipping(tracing.Tracing):
-    """It counts how often it is asked."""
+class Skipping(Interrupted):
+    """Overrides `skip`, so the inherited `skips_served` must not be used."""
 
     asked = 0
 
@@ -86,19 +68,8 @@ class Skipping(tracing.Tracing):
         return call
 
 
-class Counting(rpcfw.Observer):
-    """The same, under a name that `Tracing` has for something else."""
-
-    def __init__(self) -> None:
-        self.skipped_calls = 0
-
-    def skip(self, call: rpcfw.Call) -> rpcfw.Call | None:
-        self.skipped_calls += 1
-        return call
-
-
 async def test_an_observer_with_a_skip_of_its_own_is_asked_about_each_call() -> None:
-    served, made = Skipping(), Counting()
+    served, made = Skipping(), Skipping()
     async with (
         rpcfw.serve(Greeter(), listen="tcp://127.0.0.1:0", observers=[served]) as server,
         rpcfw.connect(server.endpoint, observers=[made]) as client,
@@ -106,4 +77,4 @@ async def test_an_observer_with_a_skip_of_its_own_is_asked_about_each_call() -> 
         greeter = client.stub(Greeter)
         for _ in range(3):
             await greeter.hello()
-    assert (served.asked, made.skipped_calls) == (3, 3)
+    assert (served.asked, made.asked) == (3, 3)
