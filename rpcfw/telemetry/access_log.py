@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 import itertools
-import json
 import logging
 import math
 import time
@@ -23,6 +22,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.printable import as_line
 from rpcfw._protocols.dispatcher import ServerContext
 from rpcfw.errors import RpcError
+from rpcfw.telemetry.json_line import json_line, text_of
 from rpcfw.telemetry.outcomes import FAULTS, OK, declared_name
 from rpcfw.telemetry.trace_ids import trace_of
 
@@ -39,8 +39,9 @@ class AccessLog(Observer):
         rpcfw.serve(Shop(), observers=[AccessLog()])
 
     The level is INFO, or WARNING for errors of the server. Each record has these attributes if they are known:
-    ``rpc_method``, ``rpc_status_code``, ``error_type``, ``peer``, ``call_id``, ``duration_ms``, ``deadline_ms``,
-    ``request_bytes``, ``reply_bytes``, ``items_sent``, ``items_received``, ``refused``, ``trace_id``, ``span_id``.
+    ``rpc_method``, ``rpc_status_code``, ``error_type``, ``declared_error``, ``peer``, ``call_id``, ``duration_ms``,
+    ``deadline_ms``, ``request_bytes``, ``reply_bytes``, ``items_sent``, ``items_received``, ``refused``, ``trace_id``,
+    ``span_id``.
 
     Args:
         logger: the logger, or its name.
@@ -113,15 +114,16 @@ class AccessLog(Observer):
     def log(self, seen: ObservedCall, call_id: str) -> None:
         """Log a call that has ended."""
         took_s = seen.ended_at - seen.began_at
-        is_fault = seen.code in FAULTS and not declared_name(seen.call.method, seen.error)
+        declared = declared_name(seen.call.method, seen.error)
+        is_fault = seen.code in FAULTS and not declared
         level = logging.WARNING if is_fault else logging.INFO
         if not self._logger.isEnabledFor(level):
             return
         status = OK if seen.code is None else seen.code.name
         fields: dict[str, Any] = {
-            "rpc_method": seen.call.method.path,
+            "rpc_method": as_line(seen.call.method.path),
             "rpc_status_code": status,
-            "peer": seen.peer,
+            "peer": as_line(seen.peer),
             "call_id": call_id,
             "duration_ms": round(took_s * 1000, 3),
             "request_bytes": seen.request_bytes,
@@ -135,6 +137,8 @@ class AccessLog(Observer):
             fields["refused"] = True
         if seen.error is not None and not isinstance(seen.error, RpcError):
             fields["error_type"] = type(seen.error).__name__
+        if declared:
+            fields["declared_error"] = declared
         fields |= trace_of(seen.call.metadata_bytes)
         if self._metadata and seen.call.metadata_bytes:
             fields["metadata"] = self._chosen(seen.call.metadata_bytes)
@@ -143,9 +147,9 @@ class AccessLog(Observer):
     def refuse(self, refused: RefusedRequest) -> None:
         """A server has refused a request before it became a call."""
         fields = {
-            "rpc_method": refused.path,
+            "rpc_method": as_line(refused.path),
             "rpc_status_code": refused.code.name,
-            "peer": refused.peer,
+            "peer": as_line(refused.peer),
             "refused": True,
         }
         level = logging.WARNING if refused.code in FAULTS and refused.known else logging.INFO
@@ -157,17 +161,17 @@ class AccessLog(Observer):
         self._logger.log(
             level,
             "%s %s%s %s",
-            as_line(fields["rpc_method"]),
+            fields["rpc_method"],
             fields["rpc_status_code"],
             took,
-            as_line(fields["peer"]),
+            fields["peer"],
             extra=fields,
         )
 
     def _chosen(self, packed: bytes) -> Mapping[str, str]:
         known = unpack_metadata(packed)
         return {
-            name: value if isinstance(value, str) else value.hex()
+            name: as_line(value) if isinstance(value, str) else value.hex()
             for name in self._metadata
             if (value := known.get(name)) is not None
         }
@@ -212,11 +216,15 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format one record."""
+        try:
+            message = record.getMessage()
+        except Exception:  # an argument cannot be printed, or does not match its placeholder
+            message = f"{text_of(record.msg)} % {text_of(record.args)}"
         known: dict[str, Any] = {
             "time": f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(record.created))}.{int(record.msecs):03d}Z",
             "level": record.levelname,
             "logger": record.name,
-            "message": record.getMessage(),
+            "message": message,
         }
         call = serving()
         if call is not None and not hasattr(record, "rpc_method"):
@@ -230,4 +238,4 @@ class JsonFormatter(logging.Formatter):
             known["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
             known["stack"] = self.formatStack(record.stack_info)
-        return json.dumps(known, default=str)
+        return json_line(known)

@@ -7,13 +7,13 @@ conventions for RPC; additional names begin with ``rpcfw``.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw._core.observers.observer import CallCounter, ObservedCall, Observer, RefusedRequest, Side
 from rpcfw.errors import Code, RpcError
-from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind, Point
+from rpcfw.telemetry.measurement import DURATIONS_S, Distribution, Measurement, MetricKind, Point
 from rpcfw.telemetry.outcomes import OK, OTHER, SYSTEM, declared_name, error_type
 from rpcfw.telemetry.targets import service_of
 
@@ -49,15 +49,15 @@ class MethodCounts(CallCounter):
         "successes",
     )
 
-    def __init__(self, method: MethodSpec | None = None) -> None:
+    def __init__(self, buckets_s: Sequence[float]) -> None:
         super().__init__()
-        self.method = method
-        self.successes = Distribution()
+        self.quick_limit_s = buckets_s[0]  # quick calls are added to the first bucket
+        self.method: MethodSpec | None = None
+        self.successes = Distribution(buckets_s)
         self.failures: dict[tuple[Code, str], Distribution] = {}
         self.refused: dict[Code, int] = {}
         self.items_sent = self.items_received = 0
-        streams = method is not None and method.kind is not CallKind.UNARY
-        self.streaming: set[ObservedCall] | None = set() if streams else None
+        self.streaming: set[ObservedCall] | None = None
         self._moving = threading.Lock()
 
     def end_stream(self, seen: ObservedCall) -> None:
@@ -76,7 +76,9 @@ class MethodCounts(CallCounter):
     def outcome(self, code: Code, declared: str = "") -> Distribution:
         """The durations of failed calls with this code and error."""
         known = self.failures.get((code, declared))
-        return self.failures.setdefault((code, declared), Distribution()) if known is None else known
+        if known is None:
+            known = self.failures.setdefault((code, declared), Distribution(self.successes.bounds))
+        return known
 
     def refuse(self, code: Code) -> None:
         """Count a request that reached no handler."""
@@ -88,7 +90,7 @@ class MethodCounts(CallCounter):
 
     def all_successes(self) -> Distribution:
         """The durations of all successful calls."""
-        found = Distribution()
+        found = Distribution(self.successes.bounds)
         found.buckets = [self.successes.buckets[0] + self.quick, *self.successes.buckets[1:]]
         found.total = self.successes.total + self.quick_s
         return found
@@ -137,6 +139,7 @@ class CallMetrics(Observer):
         self.side = side
         self.target = target
         self._on_first = on_first
+        self.buckets_s: Sequence[float] = DURATIONS_S
         self.methods: dict[str, MethodCounts] = {}
 
     def counter(self, method: MethodSpec) -> CallCounter | None:
@@ -180,7 +183,11 @@ class CallMetrics(Observer):
             self._on_first()
             if len(self.methods) >= MAX_METHODS:
                 path, method = OTHER, None
-            counts = self.methods.setdefault(path, MethodCounts(method))
+            counts = self.methods.setdefault(path, MethodCounts(self.buckets_s))
+        if counts.method is None and method is not None:  # a rejected request has only the path
+            counts.method = method
+            if method.kind is not CallKind.UNARY:
+                counts.streaming = set()
         return counts
 
     def measure(self) -> Iterator[Measurement]:
@@ -224,6 +231,19 @@ class CallMetrics(Observer):
                 for code, number in list(counts.refused.items())
             ],
         )
+        yield Measurement(
+            f"rpcfw.{side}.declared_errors",
+            MetricKind.COUNTER,
+            "",
+            "Calls that ended with an error that their method declares.",
+            (*own, "error.type"),
+            [
+                Point({**about, "error.type": declared}, outcome.count)
+                for about, counts in methods
+                for (_, declared), outcome in list(counts.failures.items())
+                if declared
+            ],
+        )
 
     def _about(self, path: str) -> Mapping[str, str | int]:
         about: dict[str, str | int] = {"rpc.system.name": SYSTEM, "rpc.method": path}
@@ -235,9 +255,14 @@ class CallMetrics(Observer):
         successes = counts.all_successes()
         if successes.count:
             yield Point({**about, "rpc.status_code": OK}, successes)
+        merged: dict[
+            tuple[Code, str], Distribution
+        ] = {}  # on a server, all declared errors have the same labels
         for (code, declared), outcome in list(counts.failures.items()):
+            labels = (code, error_type(code, self.side, declared))
+            merged.setdefault(labels, Distribution(outcome.bounds)).merge(outcome)
+        for (code, problem), outcome in merged.items():
             attributes = {**about, "rpc.status_code": code.name}
-            problem = error_type(code, self.side, declared)
             if problem:
                 attributes["error.type"] = problem
             yield Point(attributes, outcome)

@@ -33,15 +33,21 @@ from rpcfw.telemetry.store import MetricStore
 class OpenTelemetryMetrics(Observer, MetricProducer):
     """Counts the calls of servers and clients, for a reader of OpenTelemetry's SDK.
 
-    metrics = OpenTelemetryMetrics()
-    reader = PeriodicExportingMetricReader(OTLPMetricExporter(), metric_producers=[metrics])
-    set_meter_provider(MeterProvider([reader]))
-    async with rpcfw.serve(Shop(), observers=[metrics]):
-        ...
+        metrics = OpenTelemetryMetrics()
+        reader = PeriodicExportingMetricReader(OTLPMetricExporter(), metric_producers=[metrics])
+        set_meter_provider(MeterProvider([reader]))
+        async with rpcfw.serve(Shop(), observers=[metrics]):
+            ...
+
+    Args:
+        buckets_s: upper bounds of the histograms of call durations. The default is OpenTelemetry's recommendation,
+            5 ms to 10 s.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, buckets_s: Iterable[float] | None = None) -> None:
         self._store = MetricStore()
+        if buckets_s is not None:
+            self._store.set_buckets(buckets_s)
         self._started_at = time.time_ns()
 
     def attach(self, owner: Any) -> Observer:

@@ -4,6 +4,7 @@
 # pyright: reportMissingImports=false
 from __future__ import annotations
 
+import contextlib
 import itertools
 import weakref
 from collections.abc import Iterable, Iterator
@@ -38,11 +39,17 @@ class PrometheusMetrics(Observer):
 
     Args:
         registry: the registry of prometheus_client; by default its global one.
+        buckets_s: upper bounds of the histograms of call durations, for all objects with this registry. The default
+            is OpenTelemetry's recommendation, 5 ms to 10 s.
     """
 
-    def __init__(self, registry: CollectorRegistry = REGISTRY) -> None:
+    def __init__(
+        self, registry: CollectorRegistry = REGISTRY, *, buckets_s: Iterable[float] | None = None
+    ) -> None:
         self.registry = registry
         self._store = _store_of(registry)
+        if buckets_s is not None:
+            self._store.set_buckets(buckets_s)
 
     def attach(self, owner: Any) -> Observer:
         """The observer for a server or a client."""
@@ -56,11 +63,20 @@ def _store_of(registry: CollectorRegistry) -> MetricStore:
     store = _stores.get(registry)
     if store is None:
         store = _stores[registry] = MetricStore()
-        registry.register(_Exported(store))
         if registry is not REGISTRY:
-            for collector in (PROCESS_COLLECTOR, PLATFORM_COLLECTOR, GC_COLLECTOR):
-                registry.register(collector)
+            _add_process_metrics(registry)
+        registry.register(_Exported(store))
     return store
+
+
+def _add_process_metrics(registry: CollectorRegistry) -> None:
+    """Register prometheus_client's default collectors, except those whose metrics the registry has already."""
+    names: set[str] = set()
+    with contextlib.suppress(Exception):  # one of the program's collectors may not work until it has started
+        names.update(metric.name for metric in registry.collect())
+    for collector in (PROCESS_COLLECTOR, PLATFORM_COLLECTOR, GC_COLLECTOR):
+        if names.isdisjoint(metric.name for metric in collector.collect()):
+            registry.register(collector)
 
 
 class _Exported(Collector):

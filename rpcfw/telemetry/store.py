@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from rpcfw._client.client import Client
 from rpcfw._core.observers.observer import Observer, Side
 from rpcfw._server.server import Server
 from rpcfw.telemetry.calls import CallMetrics
-from rpcfw.telemetry.measurement import Measurement
+from rpcfw.telemetry.measurement import DURATIONS_S, Measurement, check_buckets
 from rpcfw.telemetry.owners import Owners
 from rpcfw.telemetry.runtime import Runtime
 from rpcfw.telemetry.targets import target_of
@@ -27,6 +27,20 @@ class MetricStore:
         self._owners = Owners()
         self._known: weakref.WeakSet[Server | Client] = weakref.WeakSet()
         self._counters: dict[tuple[object, ...], CallMetrics] = {}
+        self._buckets_s: tuple[float, ...] | None = None
+
+    def set_buckets(self, buckets_s: Iterable[float]) -> None:
+        """Set the bounds of the duration histograms. Raises ValueError if other bounds are in use."""
+        bounds, current = check_buckets(buckets_s), self._buckets_s or DURATIONS_S
+        in_use = self._buckets_s is not None or any(counter.methods for counter in self._counters.values())
+        if in_use and bounds != current:
+            raise ValueError(
+                f"buckets_s={list(bounds)} differs from {list(current)}, which this registry already uses: "
+                "set the buckets once, before the first call, or use another registry"
+            )
+        self._buckets_s = bounds
+        for counter in self._counters.values():
+            counter.buckets_s = bounds
 
     def attach(self, owner: Server | Client) -> Observer:
         """The observer for a server or client. One that is attached again is not counted twice."""
@@ -64,6 +78,7 @@ class MetricStore:
         key = (side, *(target or {}).values())
         if key not in self._counters:
             self._counters[key] = CallMetrics(side, target, self.runtime.watch_loop)
+            self._counters[key].buckets_s = self._buckets_s or DURATIONS_S
         return self._counters[key]
 
 

@@ -140,7 +140,7 @@ def test_what_strangers_write_stays_within_its_line(caplog: pytest.LogCaptureFix
     assert record.getMessage() == (
         r"shop/x OK\nshop/pay OK 1.0 ms UNIMPLEMENTED refused 10.0.0.1:5 (CN=a\x1b[2J)"
     )
-    assert record.__dict__["rpc_method"] == forged
+    assert logging.Formatter("%(rpc_method)s %(peer)s").format(record).isprintable()
     assert len(JsonFormatter().format(record).splitlines()) == 1
 
 

@@ -58,6 +58,10 @@ class Prometheus(RealServer):
 
 @rpcfw.service("shop.Orders")
 class Orders:
+    @rpcfw.method(raises=[LookupError])
+    async def find(self) -> None:
+        raise LookupError
+
     async def get(self, order_id: int) -> int:
         if order_id < 0:
             raise RpcError(Code.INTERNAL, "broken")
@@ -105,6 +109,8 @@ async def test_every_query_of_the_dashboard_finds_something(place: Place, metric
             assert [item async for item in orders.double(_numbers())] == [2]
             with pytest.raises(RpcError):
                 await orders.get(-1)
+            with pytest.raises(LookupError):
+                await orders.find()
             with pytest.raises(RpcError):
                 await rpcfw.with_options(orders, metadata={"x": "y" * 20_000}).get(1)
             await asyncio.sleep(_POLL_S)

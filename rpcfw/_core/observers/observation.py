@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import logging
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,9 +19,10 @@ from rpcfw._core.call import Call, Handler, Recover, RetryableHandler
 from rpcfw._core.checks.arguments import check_instance, check_objects, shown
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _LOGGED_EVERY_S = 60.0
 """The errors of one observer are logged at most once in this number of seconds."""

@@ -115,7 +115,7 @@ class CallCounter(CallCounts, abc.ABC):
 
     Attributes:
         begun: calls that have begun.
-        quick: calls that had a result within `QUICK_S`.
+        quick: calls that had a result within `quick_limit_s`, which is `QUICK_S` by default.
         quick_s: the sum of their durations.
         request_bytes: the size of the arguments of all calls.
         reply_bytes: the size of their results.
@@ -132,7 +132,7 @@ class CallCounter(CallCounts, abc.ABC):
 
     @abc.abstractmethod
     def succeeded(self, took_s: float) -> None:
-        """A call had a result, after more than `QUICK_S`."""
+        """A call had a result, after more than `quick_limit_s`."""
 
     @abc.abstractmethod
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:

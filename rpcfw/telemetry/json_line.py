@@ -1,0 +1,55 @@
+"""Serializes the fields of a log record as one line of ASCII JSON, whatever their values are."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import orjson
+
+_MAX_DEPTH = 100
+"""Containers that are nested more deeply are written as text. orjson's own limit is 255."""
+_NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
+
+
+def json_line(fields: dict[str, Any]) -> str:
+    """Return the fields as JSON. Values that JSON cannot represent are written as text."""
+    line = orjson.dumps(_convert(fields, ())).decode()
+    # The log's stream may have any encoding, and some readers split lines at U+0085 or U+2028.
+    return _NOT_PRINTABLE_ASCII.sub(_escape, line)
+
+
+def _escape(match: re.Match[str]) -> str:
+    return "\\u" + match[0].encode("utf-16-be").hex(" ", 2).replace(" ", "\\u")
+
+
+def _convert(value: Any, parents: tuple[int, ...]) -> Any:
+    """Return a value that orjson accepts. `parents` has the IDs of the containers that the value is in."""
+    if value is None or isinstance(value, bool):
+        return value
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, int):
+        try:
+            return orjson.Fragment(int.__repr__(value))  # orjson rejects integers of more than 64 bits
+        except ValueError:  # more digits than Python converts to decimal
+            return hex(value)
+    if isinstance(value, dict | list | tuple) and id(value) not in parents and len(parents) < _MAX_DEPTH:
+        parents = (*parents, id(value))
+        if isinstance(value, dict):
+            return {_key(key): _convert(item, parents) for key, item in list(value.items())}
+        return [_convert(item, parents) for item in value]
+    return text_of(value)
+
+
+def _key(key: object) -> str:
+    return orjson.dumps(key).decode() if key is None or isinstance(key, bool) else text_of(key)
+
+
+def text_of(value: object) -> str:
+    """Return `str(value)` with lone surrogates escaped, or a placeholder if `str` fails."""
+    try:
+        text = value if isinstance(value, str) else str(value)
+    except Exception:
+        return f"<unprintable {type(value).__name__}>"
+    return text.encode(errors="backslashreplace").decode()
