@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.native.datagram import Datagrams
 from rpcfw._protocols.native.server.connections import ServerConnections
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 PARTING_S = 2.0
 """How long a drain waits for registries to take a server off their lists."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import MappingProxyType, TracebackType
 from typing import Protocol, Self, runtime_checkable
@@ -16,11 +15,12 @@ from typing import Protocol, Self, runtime_checkable
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._core.runtime.clock import wall_clock
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.refusal import RefusedRegistration
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _RETRY_S = 1.0
 """The pause after a failed attempt to register."""

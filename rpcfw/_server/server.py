@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
@@ -28,6 +27,7 @@ from rpcfw._core.observers.observer import Observer
 from rpcfw._core.observers.server import ServerObservers
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.native.busy_poller import BusyPoller
@@ -50,7 +50,7 @@ from rpcfw.transport import (
     without_overlap,
 )
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 __all__ = ["Limits", "Server", "serve"]
 

@@ -7,14 +7,15 @@ blocked. asyncio's own warning about slow callbacks only comes afterwards.
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 import threading
 import traceback
 from collections.abc import Mapping
 from types import CodeType, FrameType
 
-logger = logging.getLogger("rpcfw")
+from rpcfw._core.text.logs import get_logger
+
+logger = get_logger("rpcfw")
 
 _LOOKS_PER_THRESHOLD = 4
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
-logger = logging.getLogger("rpcfw.auth")
+from rpcfw._core.text.logs import get_logger
+
+logger = get_logger("rpcfw.auth")
 
 T = TypeVar("T")
 _LOOK_S = 1.0

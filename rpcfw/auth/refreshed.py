@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -12,9 +11,10 @@ from typing import Any, Final, Generic, TypeVar
 from rpcfw._core.call import Call, detached
 from rpcfw._core.interface import is_async
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 
-logger = logging.getLogger("rpcfw.auth")
+logger = get_logger("rpcfw.auth")
 
 T = TypeVar("T")
 ATTEMPTS: Final = 3

@@ -7,7 +7,6 @@ memory. Calls that must not be lost when the process ends belong in a store. Aft
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import random
 from types import TracebackType
@@ -19,9 +18,10 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.interface import CallKind
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _AGAIN = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
 

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import logging
 import math
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import RpcError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _LOG_INTERVAL_S = 1.0
 """At most one line in this time, with the number of calls that have failed since the last one."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -19,6 +18,7 @@ from rpcfw._client.client import Client
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.address import endpoints_of
@@ -33,7 +33,7 @@ from rpcfw.registry.remote import TIMEOUT_S, Problems, bytes_of
 from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.transport import Transport
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 T = TypeVar("T")
 
 SLOWER_S = 0.3

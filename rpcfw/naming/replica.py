@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import contextvars
 import errno
-import logging
 import random
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from rpcfw._client.client import Client
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
 from rpcfw.naming.desired_state import DesiredState
@@ -25,7 +25,7 @@ from rpcfw.naming.view import Entries
 from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
 from rpcfw.registry.remote import Backoff, end_all
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 _MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
 _FIRST_PAUSE_S, _PAUSE_S = 0.1, 0.5

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import rpcfw
+from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.contract import Peer, PeerReply
 from rpcfw.raft.core import AppendEntries, Heartbeat, Message, RequestVote, TimeoutNow
 
-logger = logging.getLogger("rpcfw_raft")
+logger = get_logger("rpcfw_raft")
 
 CALL_S = 1.0
 """A later reply is of no use: heartbeats have told the same by then."""

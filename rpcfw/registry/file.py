@@ -11,13 +11,13 @@ import asyncio
 import dataclasses
 import errno
 import hashlib
-import logging
 import os
 import stat
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.listing import Listing
 from rpcfw.registry.listing_file import MAX_FILE_BYTES, SUFFIXES, ListingFileError
@@ -27,7 +27,7 @@ from rpcfw.registry.registration import Registration
 from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.static import named
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 _State = tuple[int, bytes]
 """Inode and digest of the content. Size and times are not enough to detect a change, since some tools preserve them."""

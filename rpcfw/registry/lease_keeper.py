@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import random
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from typing import Protocol
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import Backoff, StoreUnavailable, bytes_of, end_all
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 RENEWALS_PER_LEASE = 3
 LEAVING_S = 1.0

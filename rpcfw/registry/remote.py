@@ -7,16 +7,16 @@ Nothing here does I/O. Anybody with access to the store may have written an entr
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import re
 from collections.abc import Callable, Iterable
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from rpcfw._core.endpoint import without_password
+from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration, from_network
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 LEASE_S = 10.0
 """How long a registration remains in a store after its server has died, by default."""

@@ -10,13 +10,13 @@ usual last cancels it and calls ``forget(service)``.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Callable, Iterable
 
 from rpcfw._core.runtime.notifier import KeyedNotifier
+from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 MAX_REGISTRATIONS = 4096
 """The largest number of registrations kept for one service, by default."""

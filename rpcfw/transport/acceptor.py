@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 import ssl
 import sys
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.descriptors import is_among_last
 from rpcfw.transport.link import ReceiverFactory
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _PER_TURN = 64
 """The number of links accepted before other callbacks of the loop run."""

@@ -9,19 +9,19 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import errno
-import logging
 import os
 import ssl
 from pathlib import Path
 from typing import Any, Literal
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.link import Link
 from rpcfw.transport.pem import pem_problem
 from rpcfw.transport.tls_objects import AlertingHandshake, TlsObject
 from rpcfw.transport.x509 import invalid_now
 
-_log = logging.getLogger("rpcfw.transport")
+_log = get_logger("rpcfw.transport")
 _SWITCH = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 TLS_LABELS = ("ca", "cert", "key", "verify_client", "hostname")

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import ssl
 
-_log = logging.getLogger("rpcfw.transport")
+from rpcfw._core.text.logs import get_logger
+
+_log = get_logger("rpcfw.transport")
 
 
 class TlsObject(ssl.SSLObject):

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from rpcfw._cli.serve.worker_messages import WorkerStatus
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw._server.drain import PARTING_S
 from rpcfw.health import Health, Status
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

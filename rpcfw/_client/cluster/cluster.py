@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any
@@ -26,6 +25,7 @@ from rpcfw._client.cluster.pool import Pool
 from rpcfw._client.cluster.silence import LOOK_S, SilenceWatch
 from rpcfw._core.call import Call, Recover, RetryableHandler
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
 from rpcfw._protocols.native.client.connector import Shared
 from rpcfw._protocols.native.datagram import has_transport
@@ -34,7 +34,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
 
-logger = logging.getLogger("rpcfw.cluster")
+logger = get_logger("rpcfw.cluster")
 
 _WATCH_AGAIN_S = 1.0
 """After this time a registry is watched again whose watch has raised an exception."""

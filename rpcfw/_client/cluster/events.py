@@ -7,7 +7,9 @@ import enum
 import logging
 from collections.abc import Callable
 
-logger = logging.getLogger("rpcfw.cluster")
+from rpcfw._core.text.logs import get_logger
+
+logger = get_logger("rpcfw.cluster")
 
 
 class EventKind(enum.Enum):

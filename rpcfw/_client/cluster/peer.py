@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import dataclasses
-import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -18,6 +17,7 @@ from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.silence import LOOK_S, Silence
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw._protocols.native.client.connector import Shared
@@ -26,7 +26,7 @@ from rpcfw._protocols.native.wire.liveness import SLOWER
 from rpcfw.errors import RpcError
 from rpcfw.transport import Transport
 
-logger = logging.getLogger("rpcfw.cluster")
+logger = get_logger("rpcfw.cluster")
 
 _NUMBERS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001

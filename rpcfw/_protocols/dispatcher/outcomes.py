@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import logging
 import traceback
 from typing import TypeGuard
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
+from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import tell_host
 from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _PLAIN = (str, int, float, type(None))
 _FOR_RETRIES = ("retry_after_s", "waited_s")

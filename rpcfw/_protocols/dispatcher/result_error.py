@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from typing import Any
 
 from rpcfw._core.call import Handler
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 
 def result_error(codec: MethodCodec, handler: Handler, error: Exception, result: Any = ...) -> RpcError:

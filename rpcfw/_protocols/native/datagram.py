@@ -7,7 +7,6 @@ datagram is a lost call. Whether an endpoint takes datagrams or connections is d
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
@@ -16,6 +15,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connector import Shared
@@ -39,7 +39,7 @@ from rpcfw._protocols.native.wire.frames import (
 from rpcfw.errors import Code, ProtocolError, RpcError
 from rpcfw.transport import DatagramLink, DatagramListener, DatagramTransport, Transport
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 
 SCHEME: Final = "udp"

@@ -6,7 +6,6 @@ A session knows no calls. It gives each frame to the handler of its type, which 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -16,6 +15,7 @@ import msgpack
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.speedups import Receiver
 from rpcfw._core.speedups.plain import OnFrame
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.resources import Resources
@@ -25,7 +25,7 @@ from rpcfw._protocols.native.wire.reader import FrameReader
 from rpcfw.errors import Code, ProtocolError
 from rpcfw.transport import Link, broken, peer_subject
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 PING_S = "ping_s"
 """In the load that a peer sends with a PONG: the shortest interval between pings that it permits."""

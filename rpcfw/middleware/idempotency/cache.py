@@ -7,7 +7,6 @@ the server has another memory, or has forgotten the call, it refuses it rather t
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -18,12 +17,13 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.codec import plan_of
 from rpcfw._core.idempotency_keys import KEY, MEMORY, SPAN
 from rpcfw._core.interface import CallKind, MethodSpec
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, Origin, Redirect, RpcError
 from rpcfw.middleware.idempotency.identity import digest_of, key_of, reused_key
 from rpcfw.middleware.idempotency.outcome import Outcome, copy_of, error_to_keep, unknown, unknown_outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S, IdempotencyStore, MemoryIdempotencyStore
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _PACKED_KEY = KEY.encode()
 _DRIFT = 0.05

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import ipaddress
-import logging
 import random
 import re
 from collections.abc import AsyncGenerator, Sequence
@@ -19,6 +18,7 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.dns.endpoints import DnsOptions, Finder, Ranked
 from rpcfw.registry.dns.lookup import DnsResolver, Lookup, LookupFailed
@@ -26,7 +26,7 @@ from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.snapshots import SnapshotHub
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 SERVICE = "{service}"
 """Placeholder in a name for the service's name, in lower case, with hyphens for all but letters and digits."""

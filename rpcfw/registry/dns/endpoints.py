@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
-import logging
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.dns.lookup import Lookup, LookupFailed, SrvRecord
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 MAX_TARGETS = 256
 """The largest number of SRV records of one name that are used."""

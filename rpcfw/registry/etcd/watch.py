@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import logging
 import random
 from collections.abc import Callable
 
 import msgspec
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.etcd.errors import EtcdRefusal, fix
 from rpcfw.registry.etcd.gateway import (
     Gateway,
@@ -30,7 +30,7 @@ from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import Backoff, EntryReader, StoreUnavailable
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 CHECK_S = 10.0
 """Interval at which the range is read beside the watch. A watch that dies silently is noticed within it."""

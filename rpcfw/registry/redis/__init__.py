@@ -9,7 +9,6 @@ several slots.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
@@ -18,6 +17,7 @@ from urllib.parse import urlencode, urlunsplit
 
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from rpcfw.registry.redis.store import RedisServer
     from rpcfw.registry.redis.watch import RedisFollower
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 _TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"), strict=True))
 """Options for TLS, with redis-py's names for them."""

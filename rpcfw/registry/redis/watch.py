@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import random
 from collections.abc import Callable
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.redis.store import RedisServer
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import Backoff, EntryReader, StoreUnavailable
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 READ_S = 10.0
 """The longest time between two reads."""

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AbstractAsyncContextManager
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.lease_keeper import LeaseKeeper
 from rpcfw.registry.registration import Registration
@@ -33,7 +33,7 @@ from rpcfw.registry.zeroconf.cache import LONGEST_TTL_S, RegistrationCache
 from rpcfw.registry.zeroconf.network import MulticastNetwork, checked, credible
 from rpcfw.registry.zeroconf.records import Announcement, txt_of
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 TTL_S = 15.0
 SETTLING_S = 1.0

@@ -6,13 +6,13 @@ No I/O and no clock: the content of packets and ``now`` are passed in. Anybody o
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.zeroconf.records import Address, Announcement, Parts, registration_of
 
-log = logging.getLogger("rpcfw.registry")
+log = get_logger("rpcfw.registry")
 
 MAX_OF_A_SERVICE = 1000
 MAX_IN_ALL = 4000

@@ -8,7 +8,6 @@ before its first call.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
@@ -19,11 +18,12 @@ from rpcfw._core.interface.versions.agreement import Agreement, agree
 from rpcfw._core.interface.versions.comparison import Comparison
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.reflection import DESCRIBE
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.native.client.drifted import DriftedCodec
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw.errors import Code, RpcError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 Bound = tuple[int, MethodCodec]
 """A method's number at one server, and its codec."""

@@ -5,10 +5,10 @@ Its calls are run by `requests`.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.compiled_requests import compiled_requests
@@ -18,7 +18,7 @@ from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.errors import Code, ProtocolError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _MAX_HELLO_BYTES = 4096
 """A client's HELLO says seven numbers; a stranger gets no more memory than that needs."""

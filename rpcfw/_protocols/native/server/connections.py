@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.connection import ServerConnection
@@ -16,7 +16,7 @@ from rpcfw._protocols.native.server.limits import Limits
 from rpcfw.errors import Code
 from rpcfw.transport import Listener, Transport, descriptor_limit, is_among_last
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _LEAVING_S = 5.0
 """How long a client that was asked to go, and has no call in progress, may take to close its connection."""

@@ -7,7 +7,6 @@ their stream was reset (the HTTP/2 rapid reset).
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable
 from typing import Any
@@ -19,6 +18,7 @@ from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.reflection import DESCRIBE
 from rpcfw._core.runtime.deadlines import Deadlines
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
 from rpcfw._protocols.dispatcher.tasks import STARTS_AT_ONCE, task_starter
 from rpcfw._protocols.native.server.exchange import MethodTable, ServerExchange
@@ -44,7 +44,7 @@ from rpcfw._protocols.native.wire.frames import (
 )
 from rpcfw.errors import Code, ProtocolError, RpcError
 
-logger = logging.getLogger("rpcfw")
+logger = get_logger("rpcfw")
 
 _FOREVER = math.inf
 

@@ -1,0 +1,57 @@
+"""rpcfw's loggers, which escape control characters before a record reaches the program's handlers.
+
+Method names, addresses and error messages can come from a peer. Unescaped, they could forge log lines (CWE-117).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import textwrap
+import traceback
+
+from rpcfw._core.text.printable import as_line, as_text
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the logger with this name, with a filter that escapes its records."""
+    logger = logging.getLogger(name)
+    logger.addFilter(_escape)  # has no effect if the logger has the filter already
+    return logger
+
+
+def _escape(record: logging.LogRecord) -> bool:
+    """Escape the message and the traceback of a record, if either needs it."""
+    # Logging catches errors in handlers but not in filters, and any `__str__` can raise one.
+    with contextlib.suppress(Exception):
+        message = record.getMessage()
+        if (escaped := as_line(message)) != message:
+            record.msg, record.args = "%s", (escaped,)
+    with contextlib.suppress(Exception):
+        error = record.exc_info[1] if record.exc_info else None
+        if error is not None and _needs_escaping(error):
+            # Formatters print `exc_text` if it is set. Error trackers still get the exception from `exc_info`.
+            text = "".join(traceback.format_exception(error)).removesuffix("\n")
+            record.exc_text = textwrap.indent(as_text(text), "  ")
+    return True
+
+
+def _needs_escaping(error: BaseException) -> bool:
+    """Return whether an exception, or one that is printed with it, has line breaks or control characters."""
+    pending: list[BaseException | None] = [error]
+    visited: set[int] = set()
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in visited:
+            continue
+        visited.add(id(current))
+        try:
+            text = "".join([str(current), *getattr(current, "__notes__", ())])
+        except Exception:
+            return True
+        if not text.isprintable() or isinstance(current, SyntaxError):  # which also prints the parsed text
+            return True
+        pending += (current.__cause__, current.__context__)
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+    return False
