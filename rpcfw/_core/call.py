@@ -21,8 +21,6 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import check_number, returns_nothing
 from rpcfw._core.interface.spec import CallKind, MethodSpec
 from rpcfw._core.metadata import (
-    NO_METADATA,
-    CallMetadata,
     Metadata,
     MetadataChanges,
     add_metadata,
@@ -116,9 +114,9 @@ class Call(msgspec.Struct, frozen=True, eq=False):
         return f"{type(self).__name__}({', '.join(shown)})"
 
     @property
-    def metadata(self) -> Metadata:
-        """The metadata, decoded at each reading. It cannot be changed; see `with_metadata`."""
-        return CallMetadata(unpack_metadata(self.metadata_bytes)) if self.metadata_bytes else NO_METADATA
+    def metadata(self) -> dict[str, str | bytes]:
+        """A new dict with the metadata. Editing it does not change the call; use `with_metadata` for that."""
+        return unpack_metadata(self.metadata_bytes) if self.metadata_bytes else {}
 
     def with_metadata(self, metadata: MetadataChanges) -> Call:
         """This call with these added to its metadata, for a middleware to hand on; None takes a name out.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import types
 from collections.abc import Mapping
-from typing import Any, NoReturn
 
 import msgpack
 
@@ -16,23 +16,7 @@ MetadataChanges = Mapping[str, str | bytes | None]
 """Metadata to add to what a call has. A name that is there gets the new value, and None takes it out."""
 
 
-class CallMetadata(dict[str, str | bytes]):
-    """The metadata of a call, as it is read. A copy of it may be changed, this may not: nobody would see it."""
-
-    def _refuse(self, *given: Any, **named: Any) -> NoReturn:
-        raise TypeError(
-            'the metadata of a call cannot be changed: give the next handler call.with_metadata({"name": "value"}), '
-            "where None takes a name out"
-        )
-
-    _changed: Any = _refuse
-    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _changed
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return dict, (dict(self),)
-
-
-NO_METADATA: Metadata = CallMetadata()
+NO_METADATA: Metadata = types.MappingProxyType({})
 
 
 def pack_metadata(metadata: Metadata) -> bytes:
@@ -53,7 +37,7 @@ def add_metadata(packed: bytes, changes: MetadataChanges) -> bytes:
     return pack_metadata({name: value for name, value in merged.items() if value is not None})
 
 
-def unpack_metadata(data: bytes | memoryview) -> Metadata:
+def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
     """Read metadata. Raises RpcError INVALID_ARGUMENT when it is not a flat map of names to text or bytes."""
     try:
         metadata = msgpack.unpackb(

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
-import json
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any
 
@@ -96,18 +94,10 @@ async def test_options_add_to_the_metadata_that_a_stub_has() -> None:
 
 
 @pytest.mark.parametrize("given", [{}, {"user": "ada"}])
-def test_a_write_to_the_metadata_of_a_call_says_how_to_hand_it_on(given: dict[str, str]) -> None:
-    metadata: Any = Call(rpcfw.spec_of(Echo).methods["told"], ()).with_metadata(given).metadata
-    for write in (
-        lambda: metadata.__setitem__("user", "eve"),
-        lambda: metadata.update(user="eve"),
-        lambda: metadata.pop("user", None),
-        lambda: metadata.setdefault("user", "eve"),
-        metadata.clear,
-    ):
-        with pytest.raises(TypeError, match=r"call\.with_metadata\("):
-            write()
-    assert metadata == given == json.loads(json.dumps(metadata))
-    for copied in (dict(metadata), copy.copy(metadata), copy.deepcopy(metadata), metadata | {}):
-        copied["user"] = "bob"
-    assert metadata == given
+def test_the_metadata_of_a_call_is_an_editable_copy(given: dict[str, str]) -> None:
+    call = Call(rpcfw.spec_of(Echo).methods["told"], ()).with_metadata(given)
+    metadata = call.metadata
+    metadata.pop("user", None)
+    metadata["via"] = "gateway"
+    assert metadata == {"via": "gateway"}
+    assert call.metadata == given
