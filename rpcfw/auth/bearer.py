@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
 import dataclasses
 import functools
-import json
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -21,9 +19,13 @@ from rpcfw._core.interface import CallKind
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.runtime.clock import wall_clock
+from rpcfw._core.text.text_input import secret_text_of
+from rpcfw.auth.credentials import is_date, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.refreshed import Refreshed
 from rpcfw.errors import Code, RpcError
+
+logger = logging.getLogger("rpcfw.auth")
 
 _REFUSED_S: Final = 10.0
 """The least time between two replacements of refused tokens."""
@@ -174,14 +176,14 @@ class BearerToken:
 
     def _take(self, given: Any) -> None:
         token = given if isinstance(given, Token) else Token(given)
+        if not isinstance(token.value, str):
+            kind = type(token.value).__name__
+            raise ValueError(f"the function returned {kind}; return the token as str or rpcfw.auth.Token")
         now = wall_clock()
-        ends_at = min(now + token.expires_in_s, _end_of(token.value))
-        if ends_at <= now:
-            raise ValueError("the new token has expired already; do the clocks agree?")
-        self._use(token.value, ends_at, now)
+        self._use(token.value, now + _lifetime_s(token, now), now)
 
     def _use(self, value: str, ends_at: float, now: float) -> None:
-        value = value.strip() if isinstance(value, str) else ""
+        value = value.removeprefix("\N{BYTE ORDER MARK}").strip()
         if not value or not value.isprintable():
             raise ValueError("the token is not one line of text")
         self._value = value
@@ -198,25 +200,33 @@ def _has_own(call: Call) -> bool:
 
 def _token_in(data: bytes) -> str:
     """The token in a file. Raises ValueError."""
-    try:
-        token = data.decode("ascii").strip()
-    except UnicodeDecodeError:
-        token = ""
-    if not token or not token.isprintable():
-        raise ValueError("it must have one line with the token")
+    token = secret_text_of(data).strip().removeprefix("Bearer ")
+    if not token or not token.isascii() or not token.isprintable():
+        raise ValueError("it must have one line with the token, in ASCII characters")
     return token
 
 
-def _end_of(token: str) -> float:
-    """When a JSON Web Token expires, which is not verified here; `math.inf` for other tokens."""
-    parts = token.split(".")
-    if len(parts) != 3:
-        return math.inf
+def _lifetime_s(token: Token, now: float) -> float:
+    """Return the number of seconds for which a newly fetched token is used. Raises ValueError."""
     try:
-        claims = json.loads(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
-        return float(claims["exp"])
-    except (ValueError, TypeError, KeyError, binascii.Error, RecursionError):
-        return math.inf
+        lifetime_s = float(token.expires_in_s)  # some issuers send `expires_in` as a string
+    except (TypeError, ValueError):
+        lifetime_s = math.nan
+    if not lifetime_s > 0:
+        raise ValueError("Token.expires_in_s must be a positive number of seconds")
+    claims = unverified_claims(token.value.strip())
+    issued_at, expires_at = claims.get("iat"), claims.get("exp")
+    if not is_date(expires_at):
+        return lifetime_s
+    if is_date(issued_at) and issued_at < expires_at:  # this difference does not depend on the local clock
+        lifetime_s = min(lifetime_s, expires_at - issued_at)
+    if expires_at > now:
+        return min(lifetime_s, expires_at - now)
+    logger.warning(
+        "by this host's clock, the new token expired %.0f s ago; it is used anyway, since the clock may be ahead",
+        now - expires_at,
+    )
+    return lifetime_s
 
 
 def _is_refused(error: BaseException | None) -> bool:

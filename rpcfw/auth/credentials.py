@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import functools
 import hashlib
+import json
 import secrets
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from rpcfw._core.call import Call
 from rpcfw._core.metadata import unpack_metadata
@@ -46,6 +49,21 @@ def credentials_of(call: Call) -> Credentials:
     if not data:
         return _NONE
     return _read(data) if len(data) <= _MAX_CACHED else _read.__wrapped__(data)
+
+
+def unverified_claims(token: str) -> Mapping[str, Any]:
+    """Return the claims of a JSON Web Token without checking its signature. Other tokens have none."""
+    try:
+        _, payload, _ = token.split(".")
+        claims = json.loads(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
+    except (ValueError, RecursionError):
+        return {}
+    return claims if isinstance(claims, dict) else {}
+
+
+def is_date(value: Any) -> TypeGuard[float]:
+    """Return whether a claim is a finite number, as the dates of a JSON Web Token must be."""
+    return type(value) in (int, float) and abs(value) < 1e300
 
 
 def token_hash(token: str) -> bytes:

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import jwt
 
 from rpcfw._core.call import Call
-from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.checks.arguments import check_mapping, check_number
 from rpcfw._core.principal import Principal
 from rpcfw._core.runtime.clock import wall_clock
-from rpcfw.auth.credentials import bearer_token, refused, token_hash
+from rpcfw.auth.credentials import bearer_token, is_date, refused, token_hash, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
-from rpcfw.auth.keys import Key, VerifyingKey, check_algorithms, read_keys
+from rpcfw.auth.keys import Key, VerifyingKey, check_algorithms, read_key_file, read_keys
 from rpcfw.auth.refreshed import Refreshed
+from rpcfw.auth.verifiers import UNKNOWN_ISSUER, UNKNOWN_KEY, TokenVerifier
 from rpcfw.errors import RpcError
 
 KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
@@ -32,10 +33,12 @@ _MAX_KNOWN: Final = 4096
 _OLD_S: Final = 300.0
 """Keys from a function are fetched again after this time."""
 _UNKNOWN_S: Final = 10.0
-"""They are also fetched for a token with an unknown key id, but no more often than this."""
+"""They are also fetched for a token that none of them has signed, but no more often than this."""
+_SCOPES: Final = ("scope", "scp")
+"""The claims whose value is a space-separated list (RFC 8693, section 4.2)."""
 
 
-class JwtTokens:
+class JwtTokens(TokenVerifier):
     """Identifies callers by JSON Web Tokens. Needs ``pip install rpcfw[jwt]``.
 
         JwtTokens(Path("jwks.json"), algorithms=["ES256"], issuer="https://login.shop", audience="orders")
@@ -43,15 +46,20 @@ class JwtTokens:
     A token must be signed with one of the keys and algorithms, be made for the audience, and have an expiry date.
 
     Args:
-        keys: public keys as PEM text or a JSON Web Key Set, or a secret; or a dict of several by their ids. A `Path` is
-            read again when the file changes. A function is called every five minutes, and for an unknown key id.
+        keys: public keys or X.509 certificates as PEM, a JSON Web Key Set, or a secret; or a dict of several by their
+            ids. A `Path` is read again when the file changes. A function is called every five minutes, and when a token
+            is signed with an unknown key.
         algorithms: the accepted ones. Those with a secret (HS256 ...) cannot be combined with those with public keys.
         issuer: the accepted issuer, or several. None accepts all that have the key.
         audience: the name of this service in tokens, or several. None accepts only tokens without an audience.
         leeway_s: the accepted difference between clocks.
-        name: the claim with the caller's name.
-        roles: the claim with the roles: a list, or text with spaces like that of ``scope``. Dots lead to nested claims,
-            as in ``realm_access.roles``.
+        name: the claim with the caller's name, a string or an integer.
+        roles: the claim with the roles, or a function that takes all claims and returns the roles. A string is a single
+            role, except in ``scope`` and ``scp``, which are split at spaces.
+        claims: further required claims, each with its accepted value or a list of them:
+            ``{"token_use": "access", "client_id": ["web", "app"]}``. If the token has a list, one item must match.
+
+    In the name of a claim, dots lead to nested claims, as in ``realm_access.roles``.
 
     Raises:
         ValueError: the keys cannot be used, or the algorithms are not safe.
@@ -66,22 +74,24 @@ class JwtTokens:
         audience: str | Sequence[str] | None,
         leeway_s: float = 10.0,
         name: str = "sub",
-        roles: str = "roles",
+        roles: str | Callable[[Mapping[str, Any]], Iterable[str]] = "roles",
+        claims: Mapping[str, Any] | None = None,
     ) -> None:
         check_number(leeway_s, "leeway_s")
         self._algorithms = check_algorithms(algorithms)
-        self._issuer = issuer
+        self._issuers = [issuer] if isinstance(issuer, str) else issuer
         self._audience = audience
         self._leeway_s = leeway_s
         self._name = name
         self._roles = roles
+        self._required = {} if claims is None else _accepted_values(claims)
         self._keys: Sequence[VerifyingKey] = ()
         self._known: dict[bytes, Principal] = {}
         self._file: FollowedFile[Sequence[VerifyingKey]] | None = None
         self._source: Refreshed[Key] | None = None
         self._fetched_at = self._asked_at = -math.inf
         if isinstance(keys, Path):
-            self._file = FollowedFile(keys, self._keys_in_file)
+            self._file = FollowedFile(keys, lambda data: read_key_file(data, self._algorithms))
             self._keys = self._file.read()
         elif callable(keys):
             self._source = Refreshed(keys, self._take, "the keys that tokens are checked with")
@@ -95,18 +105,33 @@ class JwtTokens:
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
+        known = self._known.get(token_hash(token))
+        if known is None:
+            self._check_issuer(token)
         if self._source is not None and not self._keys:
             return self._check_with_new_keys(call, token)
         if self._source is not None and self._may_ask(_OLD_S):
             self._source.begin()
-        known = self._known.get(token_hash(token))
         if known is not None:
             if wall_clock() >= known.expires_at:
                 raise _expired()
             return known
-        if self._source is not None and not self._candidates(token) and self._may_ask(_UNKNOWN_S):
+        if (principal := self._verify(token)) is not None:
+            return principal
+        if self._source is not None and (self._source.is_fetching or self._may_ask(_UNKNOWN_S)):
             return self._check_with_new_keys(call, token)
-        return self._check(token)
+        raise refused(UNKNOWN_KEY)
+
+    def has_verified(self, token: str) -> bool:
+        """Return whether the token is in the cache of verified tokens."""
+        return token_hash(token) in self._known
+
+    def _check_issuer(self, token: str) -> None:
+        """Reject a token of another issuer early, so that it neither starts nor waits for a fetch of keys."""
+        if self._issuers is not None:
+            issuer = unverified_claims(token).get("iss")
+            if isinstance(issuer, str) and issuer not in self._issuers:
+                raise refused(UNKNOWN_ISSUER)
 
     async def _check_with_new_keys(self, call: Call, token: str) -> Principal:
         assert self._source is not None
@@ -115,7 +140,10 @@ class JwtTokens:
         except RpcError:
             if not self._keys:
                 raise
-        return self._check(token)
+        principal = self._verify(token)
+        if principal is None:
+            raise refused(UNKNOWN_KEY)
+        return principal
 
     def _take(self, given: Key) -> None:
         self._use(read_keys(given, self._algorithms))
@@ -124,9 +152,6 @@ class JwtTokens:
     def _use(self, keys: Sequence[VerifyingKey]) -> None:
         self._keys = keys
         self._known.clear()  # tokens of a removed key are no longer valid
-
-    def _keys_in_file(self, data: bytes) -> Sequence[VerifyingKey]:
-        return read_keys(data.removesuffix(b"\n").removesuffix(b"\r"), self._algorithms)
 
     def _may_ask(self, age_s: float) -> bool:
         """Whether the keys are older than this, and were not just asked for. If so, the caller must fetch them."""
@@ -145,7 +170,8 @@ class JwtTokens:
         named = header.get("kid")
         return [key for key in self._keys if named is None or key.id is None or key.id == named]
 
-    def _check(self, token: str) -> Principal:
+    def _verify(self, token: str) -> Principal | None:
+        """Return the caller, or None if no key has signed the token. Raises RpcError if it is otherwise invalid."""
         for key in self._candidates(token):
             try:
                 claims = jwt.decode(
@@ -153,12 +179,14 @@ class JwtTokens:
                     key.key,
                     algorithms=key.algorithms,
                     audience=self._audience,
-                    issuer=self._issuer,
+                    issuer=self._issuers,
                     options={
                         "require": ["exp"],
                         "verify_exp": False,
                         "verify_nbf": False,
                         "verify_iat": False,
+                        "verify_sub": False,  # PyJWT rejects numeric ids
+                        "verify_jti": False,
                     },
                 )
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
@@ -166,17 +194,21 @@ class JwtTokens:
             except jwt.PyJWTError as error:
                 raise refused(_told(error)) from None
             return self._remember(token, claims)
-        raise refused("the token is not signed by a key and an algorithm that this server accepts")
+        return None
 
     def _remember(self, token: str, claims: Mapping[str, Any]) -> Principal:
         now, begins, ends = wall_clock(), claims.get("nbf", 0), claims["exp"]
-        if not (_is_date(begins) and _is_date(ends)):
+        if not (is_date(begins) and is_date(ends)):
             raise refused("the dates of the token are not numbers")
         if now >= ends + self._leeway_s:
             raise _expired()
         if now < begins - self._leeway_s:
             raise refused("the token is not valid yet")
-        name = claims.get(self._name)
+        for path, accepted in self._required.items():
+            _check_claim(claims, path, accepted)
+        name = _claim(claims, self._name)
+        if type(name) is int:
+            name = str(name)
         if not isinstance(name, str) or not name:
             raise refused(f"the token names nobody: it lacks the claim {self._name!r}")
         principal = Principal(name, self._roles_in(claims), claims, ends + self._leeway_s)
@@ -186,26 +218,53 @@ class JwtTokens:
         return principal
 
     def _roles_in(self, claims: Mapping[str, Any]) -> frozenset[str]:
-        found: Any = claims.get(self._roles)
-        if found is None and "." in self._roles:
-            found = claims
-            for part in self._roles.split("."):
-                found = found.get(part) if isinstance(found, Mapping) else None
-        if isinstance(found, str):
+        found: Any
+        if callable(self._roles):
+            found = self._roles(claims)
+            return frozenset([found] if isinstance(found, str) else found)
+        found = _claim(claims, self._roles)
+        if isinstance(found, str) and self._roles.rpartition(".")[2] in _SCOPES:
             found = found.split()
-        return (
-            frozenset(role for role in found if isinstance(role, str))
-            if isinstance(found, list)
-            else frozenset()
-        )
+        return frozenset(role for role in _as_list(found) if isinstance(role, str) and role)
+
+
+def _claim(claims: Any, path: str) -> Any:
+    """Return the claim at a dotted path, or None. Names may contain dots themselves; the longest match wins."""
+    if not isinstance(claims, Mapping):
+        return None
+    found, end = claims.get(path), len(path)
+    while found is None and (end := path.rfind(".", 0, end)) > 0:
+        found = _claim(claims.get(path[:end]), path[end + 1 :])
+    return found
+
+
+def _as_list(value: Any) -> list[Any]:
+    return [*value] if isinstance(value, list | tuple | set | frozenset) else [value]
+
+
+def _accepted_values(claims: Mapping[str, Any]) -> dict[str, list[Any]]:
+    check_mapping(claims, "claims", '{"token_use": "access"}')
+    accepted = {path: _as_list(values) for path, values in claims.items()}
+    for path, values in accepted.items():
+        if not values or not all(isinstance(value, str | int | float) for value in values):
+            raise TypeError(
+                f"claims[{path!r}] is {claims[path]!r}: give a string, a number, a bool, or a list of accepted ones"
+            )
+    return accepted
+
+
+def _check_claim(claims: Mapping[str, Any], path: str, accepted: list[Any]) -> None:
+    found = _claim(claims, path)
+    if found is None:
+        raise refused(f"the token lacks the claim {path!r}")
+    if isinstance(found, str) and path in _SCOPES:
+        found = found.split()
+    if not any(value in accepted for value in _as_list(found)):
+        raise refused(f"the token's claim {path!r} has a value that this server does not accept")
 
 
 def _expired() -> RpcError:
     return refused("the token has expired; get a new one")
-
-
-def _is_date(value: Any) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
 
 
 def _told(error: jwt.PyJWTError) -> str:
@@ -213,7 +272,7 @@ def _told(error: jwt.PyJWTError) -> str:
     if isinstance(error, jwt.InvalidAudienceError):
         return "the token is for another service: its audience is not that of this one"
     if isinstance(error, jwt.InvalidIssuerError):
-        return "the token comes from an issuer that this server does not trust"
+        return UNKNOWN_ISSUER
     if isinstance(error, jwt.MissingRequiredClaimError):
         return f"the token lacks the claim {error.claim!r}"
     return "the token is not valid"

@@ -1,17 +1,27 @@
-"""Keys for JSON Web Tokens, read from PEM, JSON Web Keys or secrets.
+"""Keys for JSON Web Tokens, read from PEM, X.509 certificates, JSON Web Keys or secrets.
 
 Each key is only used with the algorithms that fit it, whatever algorithm a token names.
 """
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import dataclasses
 import json
+import logging
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import jwt
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from rpcfw._core.text.text_input import TextError, hint_at, secret_text_of
+
+logger = logging.getLogger("rpcfw.auth")
 
 Key = str | bytes | Mapping[str, Any]
 """The text of a PEM file or a JSON Web Key Set, a secret, or a dict of these by key id."""
@@ -22,6 +32,9 @@ ASYMMETRIC: Final = frozenset(
 SYMMETRIC: Final = frozenset({"HS256", "HS384", "HS512"})
 
 _PEM = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
+_CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
+_UNUSABLE: Final = (jwt.PyJWTError, UnsupportedAlgorithm, TypeError, ValueError, LookupError, AttributeError)
+"""The exceptions that PyJWT and cryptography raise for a malformed key or one of another type."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,59 +66,123 @@ def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
 
 
 def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
-    """The keys that fit one of the algorithms. Raises ValueError if there is none, with a text that quotes no key."""
-    found = [*_keys_in(given, algorithms)]
+    """Return the keys that fit one of the algorithms. Unusable keys of a set are ignored (RFC 7517, section 5).
+
+    Raises ValueError if no key is left. The message quotes no key.
+    """
+    entries = _entries(given)
+    found: list[VerifyingKey] = []
+    problems: list[str] = []
+    for name, entry in entries:
+        key, problem = _bound(name if isinstance(name, str) else None, entry, algorithms)
+        found += [key] if key else []
+        problems += [problem if name is None else f"key {name!r}: {problem}"] if problem else []
+    if problems and (not found or len(entries) == 1):
+        raise ValueError(problems[0])
     if not found:
         raise ValueError(
-            f"there is no key for {' or '.join(algorithms)}: give a public key as PEM, a JSON Web Key Set, or for "
-            "HS256 a secret of at least 32 bytes; the key of a file as pathlib.Path(...)"
+            f"there is no key for {' or '.join(algorithms)}: give a public key or a certificate as PEM, a JSON Web Key "
+            "Set, or for HS256 a secret of at least 32 bytes; the key of a file as pathlib.Path(...)"
         )
+    for problem in problems:
+        logger.warning("ignoring a key that is too short: %s", problem)
     return found
 
 
-def _keys_in(given: Key, algorithms: Sequence[str]) -> Iterator[VerifyingKey]:
-    if not isinstance(given, Mapping):
-        text = given.decode("latin-1") if isinstance(given, bytes) else given
-        blocks = [match.group() for match in _PEM.finditer(text)]
-        if blocks:
-            for block in blocks:
-                yield from _bound(None, block, algorithms)
-            return
+def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
+    """Return the keys in the content of a file. Raises ValueError as `read_keys` does."""
+    raw = data.removesuffix(b"\n").removesuffix(b"\r")
+    try:
+        text = secret_text_of(data).strip()
+    except TextError:  # a binary secret or certificate
+        return read_keys(raw if algorithms[0] in SYMMETRIC else data, algorithms)
+    keys = read_keys(text, algorithms)
+    if algorithms[0] in SYMMETRIC and text.encode() != raw and not text.startswith("{"):
+        # The issuer may use the file's bytes, and a binary secret may look like encoded text by accident.
+        with contextlib.suppress(ValueError):
+            keys += read_keys(raw, algorithms)
+    return keys
+
+
+def _entries(given: Any) -> list[tuple[Any, Any]]:
+    """Split a key set into pairs of key id and key."""
+    if isinstance(given, str | bytes):
+        text = _text(given)
+        if blocks := [match.group() for match in _PEM.finditer(text)]:
+            return [(None, block) for block in _without_issuers(blocks)]
         if not text.lstrip().startswith("{"):
-            yield from _bound(None, given, algorithms)
-            return
+            return [(None, given)]
         try:
             given = json.loads(text)
-        except ValueError:
-            raise ValueError("a key set begins like JSON, but is not valid JSON") from None
-        if not isinstance(given, Mapping):
-            return
+        except json.JSONDecodeError as error:
+            where = f"line {error.lineno}: {error.msg}{hint_at(text, error.pos)}"
+            raise ValueError(f"a key set begins like JSON, but is not valid JSON: {where}") from None
+    if not isinstance(given, Mapping):
+        raise ValueError(f"keys must be str, bytes or a dict, not {type(given).__name__}")
     if isinstance(given.get("keys"), list):
-        for each in given["keys"]:
-            if isinstance(each, Mapping) and each.get("use", "sig") == "sig":
-                yield from _bound(each.get("kid"), each, algorithms)
-    elif "kty" in given:
-        yield from _bound(given.get("kid"), given, algorithms)
-    else:
-        for name, each in given.items():
-            yield from _bound(name, each, algorithms)
+        return [
+            (each.get("kid"), each)
+            for each in given["keys"]
+            if isinstance(each, Mapping) and each.get("use", "sig") == "sig"
+        ]
+    return [(given.get("kid"), given)] if "kty" in given else [*given.items()]
 
 
-def _bound(name: Any, given: Key, algorithms: Iterable[str]) -> Iterator[VerifyingKey]:
-    """The key with the algorithms that fit it; nothing if there are none."""
+def _text(given: str | bytes) -> str:
+    if isinstance(given, str):
+        return given.removeprefix("\N{BYTE ORDER MARK}")
+    try:
+        return secret_text_of(given)
+    except TextError:
+        return given.decode("latin-1")
+
+
+def _without_issuers(blocks: Sequence[str]) -> list[str]:
+    """Drop the authorities of certificate chains: their keys sign certificates, not tokens."""
+    certificates: dict[str, x509.Certificate] = {}
+    for block in blocks:
+        with contextlib.suppress(ValueError):
+            certificates[block] = x509.load_pem_x509_certificate(block.encode())
+    issuers = {each.issuer for each in certificates.values() if each.issuer != each.subject}
+    return [
+        block for block in blocks if block not in certificates or certificates[block].subject not in issuers
+    ]
+
+
+def _certified_key(given: Any) -> Any:
+    """Return the public key of an X.509 certificate as PEM. Anything else is returned unchanged."""
+    try:
+        if isinstance(given, Mapping):
+            if "n" in given or "x" in given:
+                return given
+            certificate = x509.load_der_x509_certificate(base64.b64decode(given["x5c"][0]))
+        elif _CERTIFICATE in (text := _text(given)):
+            certificate = x509.load_pem_x509_certificate(text.encode())
+        else:
+            certificate = x509.load_der_x509_certificate(given)
+        return certificate.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    except _UNUSABLE:
+        return given
+
+
+def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
+    """Return the key with the algorithms that fit it, and PyJWT's explanation if it is too short for one."""
     loaded: Any = None
-    fitting = []
+    fitting, problem = [], ""
+    material = _certified_key(given)
     for algorithm in algorithms:
         if isinstance(given, Mapping) and given.get("alg", algorithm) != algorithm:
             continue
         kind = jwt.get_algorithm_by_name(algorithm)
         try:
-            key = kind.prepare_key(kind.from_jwk(dict(given)) if isinstance(given, Mapping) else given)
-        except (jwt.PyJWTError, TypeError, ValueError, KeyError):
+            key = kind.prepare_key(
+                kind.from_jwk(dict(material)) if isinstance(material, Mapping) else material
+            )
+        except _UNUSABLE:
             continue
-        if problem := kind.check_key_length(key):
-            raise ValueError(problem)
+        if too_short := kind.check_key_length(key):
+            problem = too_short
+            continue
         loaded = key.public_key() if hasattr(key, "public_key") else key
         fitting.append(algorithm)
-    if fitting:
-        yield VerifyingKey(name if isinstance(name, str) else None, loaded, tuple(fitting))
+    return VerifyingKey(name, loaded, tuple(fitting)) if fitting else None, problem

@@ -12,6 +12,7 @@ from rpcfw._core.interface import Marker, MethodSpec, names_of_extensions, spec_
 from rpcfw._core.principal import NOBODY, ON_BEHALF_OF, Principal
 from rpcfw.auth.credentials import credentials_of, refused
 from rpcfw.auth.rules import AccessRule
+from rpcfw.auth.verifiers import combine_verifiers
 from rpcfw.errors import Code, RpcError
 
 Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
@@ -36,7 +37,8 @@ class Login:
     has expired can get a new one.
 
     Args:
-        authenticators: are asked in this order, until one identifies the caller.
+        authenticators: are asked in this order, until one identifies the caller. With several `JwtTokens`, a token is
+            valid if any of them accepts it.
         rules: for services that you cannot decorate: ``{rpcfw.health.Health: public}``. A service that extends one
             of these has its rule at the methods that it inherits.
         delegates: a role. Services with this role may call on behalf of users, and are trusted to state their names and
@@ -67,6 +69,16 @@ class Login:
         self._delegates = delegates
         self._roles_of: dict[MethodSpec, _Roles | None] = {}
 
+    @property
+    def authenticators(self) -> tuple[Authenticator, ...]:
+        """The authenticators, in the order in which they are asked."""
+        return self._authenticators
+
+    @authenticators.setter
+    def authenticators(self, authenticators: tuple[Authenticator, ...]) -> None:
+        self._authenticators = authenticators
+        self._chain = combine_verifiers(authenticators)
+
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler."""
         admit = self.admit
@@ -92,7 +104,7 @@ class Login:
             needed = self._roles_of[method] = self._find_roles(method)
         principal = NOBODY
         try:
-            for authenticate in self.authenticators:
+            for authenticate in self._chain:
                 found = authenticate(call)
                 if found is not None and not isinstance(found, Principal):
                     found = await found

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rpcfw._core.call import Call, detached
 from rpcfw._core.interface import is_async
@@ -24,12 +25,19 @@ _FIRST_WAIT_S = 0.2
 _current: ContextVar[Refreshed[Any] | None] = ContextVar("rpcfw_refreshed", default=None)
 
 
+class _Failure(NamedTuple):
+    """A failed attempt. `reason` contains no credentials, so it may be logged or sent to another process."""
+
+    error: Exception
+    reason: str
+
+
 class Refreshed(Generic[T]):
     """Fetches a value, at most once at a time.
 
     Args:
         fetch: returns the value. An ``async def`` runs on the loop, a plain ``def`` in a thread.
-        take: called with each value.
+        take: called with each value. The message of a ValueError that it raises is shown, so it must not quote secrets.
         what: a description of the value for errors.
     """
 
@@ -37,8 +45,7 @@ class Refreshed(Generic[T]):
         self._fetch = fetch
         self._take = take
         self._what = what
-        self._task: asyncio.Task[BaseException | None] | None = None
-        self._waiting = 0
+        self._task: asyncio.Task[_Failure | None] | None = None
 
     @property
     def is_fetching_here(self) -> bool:
@@ -51,53 +58,71 @@ class Refreshed(Generic[T]):
         task = self._task
         return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
 
-    def begin(self) -> asyncio.Task[BaseException | None]:
-        """Start a fetch, unless one is in progress. The task returns the last error, or None for success."""
+    def begin(self) -> asyncio.Task[_Failure | None]:
+        """Start a fetch, unless one is in progress. The task returns the last failure, or None for success."""
         if self._task is None or not self.is_fetching:
             with detached():  # the deadline of the present call does not apply to others
                 self._task = asyncio.get_running_loop().create_task(self._run(), name=f"fetch {self._what}")
         return self._task
 
     async def wait(self, call: Call) -> None:
-        """Wait for a fetch, until the call's deadline at most. Raises RpcError if it fails."""
+        """Wait for a fetch, until the call's deadline at most. Raises RpcError if it fails.
+
+        The fetch continues without the call, so that later calls can use its result.
+        """
         task = self.begin()
-        self._waiting += 1
         try:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
-                error = await asyncio.shield(task)
+                failure = await asyncio.shield(task)
         except TimeoutError:
             raise RpcError(
                 Code.DEADLINE_EXCEEDED, f"{self._what} was not fetched before the deadline", executed=False
             ) from None
-        finally:
-            self._waiting -= 1
-            if not self._waiting and not task.done():
-                task.cancel()  # no call waits for it any more
-        if error is not None:
-            # the text of the error may contain credentials, and this one may be sent to another process
-            failed = f"{ATTEMPTS} attempts failed, the last with {type(error).__name__}"
+        if failure is not None:
+            failed = f"{ATTEMPTS} attempts failed, the last with {failure.reason}"
             message = f"{self._what} could not be fetched: {failed}"
-            raise RpcError(Code.UNAVAILABLE, message, executed=False) from error
+            raise RpcError(Code.UNAVAILABLE, message, executed=False) from failure.error
 
-    async def _run(self) -> BaseException | None:
+    async def _run(self) -> _Failure | None:
         _current.set(self)
         wait_s, rng = _FIRST_WAIT_S, new_rng()
         for attempt in range(1, ATTEMPTS + 1):
-            try:
-                async with asyncio.timeout(ATTEMPT_S):
-                    self._take(await self._value())
-                return None
-            except Exception as error:
-                failed = f"attempt {attempt} of {ATTEMPTS} failed with {type(error).__name__}"
-                logger.warning("%s could not be fetched: %s", self._what, failed)
-                logger.debug("%s: %s", self._what, failed, exc_info=error)  # may contain credentials
-                if attempt == ATTEMPTS:
-                    return error
+            failure = await self._attempt()
+            if failure is None:
+                break
+            failed = f"attempt {attempt} of {ATTEMPTS} failed with {failure.reason}"
+            logger.warning("%s could not be fetched: %s", self._what, failed)
+            logger.debug("%s: %s", self._what, failed, exc_info=failure.error)  # may contain credentials
+            if attempt == ATTEMPTS:
+                return failure
             await asyncio.sleep(wait_s * rng.uniform(0.5, 1.0))
             wait_s *= 4
+        return None
+
+    async def _attempt(self) -> _Failure | None:
+        timeout = asyncio.timeout(ATTEMPT_S)
+        try:
+            async with timeout:
+                value = await self._value()
+        except Exception as error:
+            detail = f"no result within {ATTEMPT_S:g} s" if timeout.expired() else _safe_detail(error)
+            return _Failure(error, f"{type(error).__name__}: {detail}")
+        try:
+            self._take(value)
+        except ValueError as error:
+            return _Failure(error, f"an unusable result: {error}")
         return None
 
     async def _value(self) -> Any:
         fetch = self._fetch
         value = fetch() if is_async(fetch) else await asyncio.to_thread(fetch)
         return await value if isinstance(value, Awaitable) else value
+
+
+def _safe_detail(error: Exception) -> str:
+    """Describe an exception of the user's function without its message, which may contain credentials."""
+    if isinstance(error, RpcError):
+        return error.code.name
+    if type(error).__module__ == "builtins" and isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno)
+    return "its message is logged to 'rpcfw.auth' at DEBUG level"

@@ -10,7 +10,7 @@ from typing import Any
 from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_mapping
 from rpcfw._core.principal import Principal
-from rpcfw._core.text.text_input import TextError, json_of, text_of
+from rpcfw._core.text.text_input import RepeatedNameError, TextError, json_of, secret_text_of
 from rpcfw.auth.credentials import bearer_token, keyed, token_hash
 from rpcfw.auth.followed_file import FollowedFile
 
@@ -95,10 +95,13 @@ def _digest(token: str) -> bytes:
 
 def _tokens_in(data: bytes) -> Mapping[str, Principal]:
     """The tokens in a file. Raises ValueError, without a word of what is in it."""
+    text = secret_text_of(data)
     try:
-        written: Any = json_of(text_of(data))
+        written: Any = json_of(text)
+    except RepeatedNameError:
+        raise ValueError("a token or a field is listed twice; keep one of them") from None
     except TextError as error:
-        raise ValueError(f"line {error.line} is not JSON") from None
+        raise ValueError(f"line {error.line} is not JSON: {error.reason}") from None
     if not isinstance(written, dict) or not all(map(_is_principal, written.values())):
         raise ValueError(
             'it must be an object such as {"sha256:...": {"name": "deployer", "roles": ["admin"]}}'

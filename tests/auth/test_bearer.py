@@ -1,8 +1,10 @@
 """The client's side: tokens from functions and files, renewed in time, once for all calls."""
 
 import asyncio
+import errno
 import json
 import logging
+import math
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from pathlib import Path
@@ -52,11 +54,11 @@ class Issuer:
         return Token(str(self.count), expires_in_s=600)
 
 
-def dated() -> None:
+def dated(ahead_s: float = 0) -> None:
     """Give the loop a date that goes with its virtual time."""
     loop: Any = asyncio.get_running_loop()
     began = loop.time()
-    loop.wall_clock = lambda: START + loop.time() - began
+    loop.wall_clock = lambda: START + ahead_s + loop.time() - began
 
 
 def call(**options: Any) -> rpcfw.Call:
@@ -113,7 +115,7 @@ async def test_a_failed_refresh_is_tried_again_and_then_told_without_its_text(
 
 
 @virtual_time
-async def test_a_call_waits_for_its_token_no_longer_than_its_deadline_and_the_last_one_ends_the_refresh():
+async def test_a_call_waits_for_its_token_no_longer_than_its_deadline_and_the_fetch_continues():
     dated()
     issuer, server = Issuer(), Server()
     issuer.open.clear()
@@ -123,6 +125,61 @@ async def test_a_call_waits_for_its_token_no_longer_than_its_deadline_and_the_la
         await send(call(deadline=deadline))
     assert (caught.value.code, caught.value.executed) == (rpcfw.Code.DEADLINE_EXCEEDED, False)
     assert server.seen == []
+    await asyncio.sleep(1)
+    issuer.open.set()
+    assert (await send(call()), issuer.count) == ("1", 1)
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "claims", "expires_in_s"),
+    [(7200, {"iat": START}, math.inf), (7200, {}, 600), (-7200, {"iat": START}, math.inf), (0, {}, "600")],
+)
+@virtual_time
+async def test_a_token_is_used_for_its_lifetime_even_if_the_clock_is_wrong(
+    ahead_s: float, claims: dict[str, float], expires_in_s: Any
+):
+    dated(ahead_s)
+    payload = urlsafe_b64encode(json.dumps({**claims, "exp": START + 600}).encode()).decode()
+    fetched = []
+
+    async def fetch() -> Token:
+        fetched.append(1)
+        return Token(f"e30.{payload}.{len(fetched)}", expires_in_s)
+
+    send = BearerToken(fetch)(Server())
+    first = await send(call())
+    await asyncio.sleep(500)
+    assert await send(call()) == first
+    await asyncio.sleep(101)
+    assert await send(call()) != first
+
+
+@pytest.mark.parametrize(
+    ("result", "explanation"),
+    [
+        ({"access_token": "hunter2"}, "the function returned dict; return the token as str"),
+        ("hunter2\nmore", "not one line of text"),
+        (Token("hunter2", 0), "expires_in_s must be a positive number"),
+        (ConnectionRefusedError(errno.ECONNREFUSED, "hunter2"), "ConnectionRefusedError: Connection refused"),
+        (ValueError("hunter2"), "ValueError: its message is logged to 'rpcfw.auth' at DEBUG level"),
+    ],
+)
+@virtual_time
+async def test_a_failed_fetch_is_explained_without_credentials(result: Any, explanation: str):
+    async def fetch() -> Any:
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    with pytest.raises(rpcfw.RpcError, match=explanation) as caught:
+        await BearerToken(fetch)(Server())(call())
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+async def test_a_token_file_is_read_in_any_unicode_encoding(tmp_path: Path, encoding: str):
+    (tmp_path / "token").write_text(f"{ADA}\r\n", encoding)
+    assert await BearerToken(tmp_path / "token")(Server())(call()) == ADA
 
 
 @virtual_time

@@ -11,12 +11,15 @@ from typing import Any
 
 import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 import rpcfw
 from rpcfw.auth import JwtTokens, Login
 from tests.auth.shop import served
+from tests.protocols.calls.virtual import virtual_time
 
 OURS, OTHER = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
 SECRET = "a secret that is known to both sides, of 32 bytes or more"
@@ -200,10 +203,148 @@ async def test_a_known_token_ends_in_time():
     ("claim", "given"),
     [
         ("scope", {"scope": "read write"}),
+        ("scp", {"scp": "read write"}),
+        (
+            "access.shop.example.com.roles",
+            {"access": {"shop": {}, "shop.example.com": {"roles": ["read", "write"]}}},
+        ),
+        (lambda claims: claims["rights"].split(","), {"rights": "read,write"}),
         ("realm.roles", {"realm": {"roles": ["read", "write"]}}),
         ("https://shop/roles", {"https://shop/roles": ["read", "write", 7]}),
     ],
 )
-async def test_roles_are_found_where_the_issuer_has_them(claim: str, given: dict[str, Any]):
+async def test_roles_are_found_where_the_issuer_has_them(claim: Any, given: dict[str, Any]):
     tokens = JwtTokens(pem(OURS), algorithms=["ES256"], roles=claim, **RULES)
     assert checked(tokens, signed(**given)).roles == {"read", "write"}
+
+
+async def admitted(login: Login, token: str) -> rpcfw.Principal:
+    call = rpcfw.Call(rpcfw.spec_of(_Service).methods["run"], ())
+    return await login.admit(call.with_metadata({"authorization": f"Bearer {token}"}))
+
+
+async def test_a_single_role_is_not_split_at_spaces():
+    tokens = JwtTokens(pem(OURS), algorithms=["ES256"], **RULES)
+    assert checked(tokens, signed(roles="Helpdesk Admin")).roles == {"Helpdesk Admin"}
+
+
+async def test_a_numeric_user_id_becomes_the_name():
+    tokens = JwtTokens(pem(OURS), algorithms=["ES256"], **RULES)
+    assert checked(tokens, signed(sub=0, jti=7)).name == "0"
+    assert "names nobody" in await reason(tokens, signed(sub=True))
+    nested = JwtTokens(pem(OURS), algorithms=["ES256"], name="user.id", **RULES)
+    assert checked(nested, signed(user={"id": 42})).name == "42"
+
+
+async def test_further_claims_are_required():
+    required = {"token_use": "access", "client_id": ["web", "app"], "scope": "read"}
+    tokens = JwtTokens(pem(OURS), algorithms=["ES256"], claims=required, **RULES)
+    good: dict[str, Any] = {"token_use": "access", "client_id": "app", "scope": "read write"}
+    assert checked(tokens, signed(**good)).name == "ada"
+    assert "claim 'token_use' has a value" in await reason(tokens, signed(**good | {"token_use": "acc"}))
+    assert "lacks the claim 'client_id'" in await reason(tokens, signed(**good | {"client_id": None}))
+    with pytest.raises(TypeError, match=r"claims\['client_id'\] is None"):
+        JwtTokens(pem(OURS), algorithms=["ES256"], claims={"client_id": None}, **RULES)
+
+
+@pytest.mark.parametrize("idle_s", [11, 3600])
+@pytest.mark.parametrize("has_ids", [True, False])
+@virtual_time
+async def test_all_calls_with_a_rotated_key_wait_for_one_fetch(idle_s: float, has_ids: bool):
+    published = iter(
+        [{"keys": [jwk(OURS, "1")]}, {"keys": [jwk(OTHER, "2")]}] if has_ids else [pem(OURS), pem(OTHER)]
+    )
+
+    async def fetch() -> Any:
+        await asyncio.sleep(1)
+        return next(published)
+
+    login = Login(JwtTokens(fetch, algorithms=["ES256"], **RULES))
+    await admitted(login, signed(name="1"))
+    await asyncio.sleep(idle_s)
+    token = signed(OTHER, name="2")
+    assert all(await asyncio.gather(*(admitted(login, token) for _ in range(50))))
+
+
+@virtual_time
+async def test_fetched_keys_that_cannot_be_used_are_explained(caplog: pytest.LogCaptureFixture):
+    async def fetch() -> Any:
+        return {"keys": []}
+
+    with pytest.raises(rpcfw.RpcError, match="there is no key for ES256"):
+        await admitted(Login(JwtTokens(fetch, algorithms=["ES256"], **RULES)), signed())
+    assert "there is no key for ES256" in caplog.text
+
+
+async def test_unusable_keys_of_a_set_are_ignored(caplog: pytest.LogCaptureFixture):
+    short = rsa.generate_private_key(65537, 1024).public_key()
+    unusable = [
+        {**jwt.get_algorithm_by_name("RS256").to_jwk(short, as_dict=True), "kid": "short"},
+        {"kty": "AKP", "kid": "post-quantum"},
+        {"kty": "EC", "crv": "P-256", "x": 7, "y": None},
+        {"kty": "RSA", "x5c": []},
+        "no key",
+    ]
+    without_id = {name: value for name, value in jwk(OURS, "").items() if name != "kid"}
+    tokens = JwtTokens({"keys": [*unusable, without_id]}, algorithms=["RS256", "ES256"], **RULES)
+    assert checked(tokens, signed(name="1")).name == "ada"
+    assert "too short: key 'short'" in caplog.text
+    with pytest.raises(ValueError, match=r"key 'short': .* 1024 bits"):
+        JwtTokens({"keys": unusable}, algorithms=["RS256"], **RULES)
+
+
+async def test_a_token_is_accepted_by_any_of_several_verifiers():
+    async def unreachable() -> Any:
+        raise AssertionError("keys are not fetched for the token of another issuer")
+
+    login = Login(
+        JwtTokens(unreachable, algorithms=["ES256"], issuer="https://down.shop", audience="orders"),
+        JwtTokens(pem(OURS), algorithms=["ES256"], **RULES),
+        lambda call: rpcfw.Principal("guest"),
+        JwtTokens(SECRET, algorithms=["HS256"], **RULES),
+        JwtTokens(pem(OTHER), algorithms=["ES256"], issuer="https://staff.shop", audience="orders"),
+    )
+    for token in (signed(), signed(SECRET, "HS256"), signed(OTHER, iss="https://staff.shop")) * 2:
+        assert (await admitted(login, token)).name == "ada"
+    assert (await admitted(login, "opaque")).name == "guest"
+    for token, message in [
+        (signed(iss="https://staff.shop"), "not signed by a key"),
+        (signed(iss="https://evil.shop"), "does not trust"),
+        (signed(SECRET, "HS256", exp=1), "has expired"),
+    ]:
+        with pytest.raises(rpcfw.RpcError, match=message):
+            await admitted(login, token)
+
+
+async def test_keys_are_read_from_certificates_but_not_from_their_authorities():
+    authority = trustme.CA()
+    leaf = authority.issue_cert("login.shop")
+    certificate = leaf.cert_chain_pems[0].bytes().decode()
+    der = x509.load_pem_x509_certificate(certificate.encode()).public_bytes(Encoding.DER)
+    chain = certificate + authority.cert_pem.bytes().decode()
+    x5c = {"keys": [{"kty": "EC", "kid": "1", "x5c": [base64.b64encode(der).decode()]}]}
+    for keys in (certificate, der, chain, {"1": chain}, x5c):
+        tokens = JwtTokens(keys, algorithms=["ES256"], **RULES)
+        assert checked(tokens, signed(leaf.private_key_pem.bytes(), name="1")).name == "ada"
+        assert "not signed" in await reason(tokens, signed(authority.private_key_pem.bytes(), name="1"))
+        with pytest.raises(ValueError, match="no key for HS256"):
+            JwtTokens(keys, algorithms=["HS256"], **RULES)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+async def test_key_files_are_read_in_any_unicode_encoding(tmp_path: Path, encoding: str):
+    path = tmp_path / "key"
+    for text, key, algorithm in [
+        (pem(OURS), OURS, "ES256"),
+        (json.dumps({"keys": [jwk(OURS, "1")]}), OURS, "ES256"),
+        (SECRET, SECRET, "HS256"),
+    ]:
+        path.write_text(f"{text} \n\n", encoding, newline="\r\n")
+        assert checked(JwtTokens(path, algorithms=[algorithm], **RULES), signed(key, algorithm)).name == "ada"
+
+
+@pytest.mark.parametrize("secret", [bytes(range(128, 160)), b"\xff\xfe" + b"ab" * 15, b"a\r\n" * 20 + b" "])
+async def test_a_binary_secret_file_is_used_as_it_is(tmp_path: Path, secret: bytes):
+    (tmp_path / "key").write_bytes(secret)
+    tokens = JwtTokens(tmp_path / "key", algorithms=["HS256"], **RULES)
+    assert checked(tokens, signed(secret, "HS256")).name == "ada"

@@ -54,6 +54,14 @@ def text_of(data: bytes) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
+def secret_text_of(data: bytes) -> str:
+    """Decode a file of secrets like `text_of`. The TextError that it raises does not quote the file."""
+    try:
+        return text_of(data)
+    except TextError as error:
+        raise TextError("not valid UTF-8 or UTF-16; save it as UTF-8", error.line) from None
+
+
 def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
     """Decode a stream line by line, without line ends. Raises TextError.
 
@@ -79,10 +87,10 @@ def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
         yield _line(one, number)
 
 
-def json_of(text: str) -> Any:
+def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
     """Parse a JSON text. Raises TextError, also for an object that has a name twice."""
     try:
-        return json.loads(text, object_pairs_hook=_object)
+        return json.loads(text, object_pairs_hook=_object, parse_float=parse_float)
     except json.JSONDecodeError as error:
         raise TextError(error.msg + hint_at(text, error.pos), error.lineno) from None
     except _TwiceError as error:

@@ -1,0 +1,69 @@
+"""Combines the token verifiers of a `Login`, so that a server can accept the tokens of several issuers.
+
+This module does not import PyJWT, which is optional.
+"""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from rpcfw._core.call import Call
+from rpcfw._core.principal import Principal
+from rpcfw.auth.credentials import bearer_token
+from rpcfw.errors import Code, RpcError
+
+UNKNOWN_ISSUER: Final = "the token comes from an issuer that this server does not trust"
+UNKNOWN_KEY: Final = "the token is not signed by a key and an algorithm that this server accepts"
+_RELEVANCE: Final = {UNKNOWN_ISSUER: 0, UNKNOWN_KEY: 1}
+"""If all verifiers reject a token, the caller gets the error of the one that came closest to accepting it."""
+
+_Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
+
+
+class TokenVerifier(abc.ABC):
+    """An authenticator for signed tokens. Another verifier may accept a token that this one rejects."""
+
+    @abc.abstractmethod
+    def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:
+        """Return the caller that the call's token names. Raises RpcError for an invalid token."""
+
+    @abc.abstractmethod
+    def has_verified(self, token: str) -> bool:
+        """Return whether the token is in the cache of verified tokens."""
+
+
+def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Authenticator]:
+    """Return the authenticators with all token verifiers merged into one, in the place of the first.
+
+    A token that all verifiers reject fails the call. It never reaches a later authenticator, which might admit it.
+    """
+    verifiers = [each for each in authenticators if isinstance(each, TokenVerifier)]
+    if len(verifiers) < 2:
+        return authenticators
+
+    async def verify(call: Call) -> Principal | None:
+        token = bearer_token(call)
+        if token is None:
+            return None
+        errors: list[RpcError] = []
+        for verifier in sorted(verifiers, key=lambda each: not each.has_verified(token)):
+            try:
+                found = verifier(call)
+                if found is not None and not isinstance(found, Principal):
+                    found = await found
+            except RpcError as error:
+                if error.code not in (Code.UNAUTHENTICATED, Code.UNAVAILABLE):
+                    raise
+                errors.append(error)
+                continue
+            if found is not None:
+                return found
+        if errors:
+            raise max(errors, key=lambda error: _RELEVANCE.get(error.message, 2))
+        return None
+
+    first = authenticators.index(verifiers[0])
+    later = [each for each in authenticators[first:] if not isinstance(each, TokenVerifier)]
+    return [*authenticators[:first], verify, *later]
