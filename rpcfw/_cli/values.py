@@ -10,9 +10,10 @@ from __future__ import annotations
 import base64
 import binascii
 import datetime
+import decimal
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +23,30 @@ from rpcfw._core.text.text_input import RepeatedNameError, TextError, json_of, t
 
 BASE64 = "base64:"
 _TRUE, _FALSE = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
-_SECONDS = re.compile(r"\d+(\.\d+)?")
+_SECONDS = re.compile(r"-?\d+(\.\d+)?")
+_ANY: Schema = {"kind": "any"}
 _WITH_PARTS = ("array", "set", "tuple", "map", "ref")
+_AS_IN_SCHEMA = ("str", "enum", "decimal", "uuid", "date", "time", "datetime")
+"""The kinds whose defaults a schema shows as the same text that is sent."""
 
 
 class ValueProblem(ValueError):
     """A value does not fit its declared type. The message names its path, and says how to write it."""
+
+
+class _Literal(float):
+    """A JSON number with a fraction or an exponent. It keeps its text, since a `Decimal` needs all digits."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def parse_json(text: str) -> Any:
+    """Parse JSON for `ValueReader.from_json` without rounding its numbers. Raises TextError."""
+    return json_of(text, parse_float=_Literal)
 
 
 class ValueReader:
@@ -51,11 +70,12 @@ class ValueReader:
         if kind == "int":
             return self._number(int, text, schema, path)
         if kind == "float":
-            return self._number(float, text, schema, path)
+            self._number(float, text, schema, path)
+            return _float(text, path)
         if kind == "bool":
             return self._bool(text, path)
         if kind == "timedelta" and _SECONDS.fullmatch(text):
-            return f"PT{text}S"
+            return _duration(text, path)
         if kind == "bytes":
             return self._typed_bytes(text, path)
         if kind == "union":
@@ -75,29 +95,35 @@ class ValueReader:
         kind = schema["kind"]
         if kind == "bytes" and isinstance(value, str):
             return self._bytes(value, path)
-        if kind == "timedelta" and _is_number(value):
-            return f"PT{value}S"
+        if kind in _FROM_NUMBER and _is_number(value):
+            return _FROM_NUMBER[kind](str(value), path)
         if kind in ("array", "set") and isinstance(value, list):
             return [self.from_json(item, schema["items"], f"{path}[{i}]") for i, item in enumerate(value)]
         if kind == "tuple" and isinstance(value, list):
             pairs = zip(value, schema["items"], strict=False)
-            rest = value[len(schema["items"]) :]
+            rest = _untyped(value[len(schema["items"]) :], path)
             return [
                 *(self.from_json(item, part, f"{path}[{i}]") for i, (item, part) in enumerate(pairs)),
                 *rest,
             ]
         if kind == "map" and isinstance(value, dict):
-            keys, values = schema["keys"], schema["values"]
-            return {
-                self.from_text(key, keys, f"a key of {path}"): self.from_json(item, values, f"{path}.{key}")
-                for key, item in value.items()
-            }
-        if kind == "union":
-            member = self._member(value, schema)
-            return value if member is None else self.from_json(value, member, path)
+            return self._map(value, schema, path)
+        if kind == "union" and (member := self._member(value, schema)) is not None:
+            return self.from_json(value, member, path)
         if kind == "ref":
             return self._object(value, self._definitions[schema["name"]], path)
-        return value
+        return _untyped(value, path)
+
+    def _map(self, value: dict[str, Any], schema: Schema, path: str) -> dict[Any, Any]:
+        keys, read = schema["keys"], dict[Any, Any]()
+        for text, item in value.items():
+            key = text if keys["kind"] == "any" else self.from_text(text, keys, f"a key of {path}")
+            if key in read:
+                raise ValueProblem(
+                    f"{path}: the key {text!r} is {key!r} for the second time; keep one of them"
+                )
+            read[key] = self.from_json(item, schema["values"], f"{path}.{text}")
+        return read
 
     def _object(self, value: Any, definition: Schema, path: str) -> Any:
         fields = {field["name"]: field["type"] for field in definition["fields"]}
@@ -109,16 +135,44 @@ class ValueReader:
                 raise ValueProblem(
                     f"{path}: {definition['name']} has no field {unknown[0]!r}; its fields are {known}"
                 )
-            read = {name: self.from_json(part, fields[name], f"{path}.{name}") if name in fields else part
-                    for name, part in value.items()}  # fmt: skip
+            read = {
+                name: self.from_json(part, fields.get(name, _ANY), f"{path}.{name}")
+                for name, part in value.items()
+            }
             if definition["layout"] == "map":
                 return {tag["field"]: tag["value"], **read} if tag else read
-            in_order = [read[name] for name in fields if name in read]
-            return [tag["value"], *in_order] if tag else in_order
+            in_order = self._in_order(read, definition, path)
+            return [read.get(tag["field"], tag["value"]), *in_order] if tag else in_order
         if isinstance(value, list) and definition["layout"] == "array":
-            types = [{"kind": "any"}, *fields.values()] if tag else list(fields.values())
+            types = [_ANY, *fields.values()] if tag else list(fields.values())
+            if len(value) > len(types):
+                raise ValueProblem(
+                    f"{path} has {len(value)} items, but {definition['name']} takes at most {len(types)}; "
+                    f"its fields are {', '.join(fields) or 'none'}"
+                )
             return self.from_json(value, {"kind": "tuple", "items": types}, path)
-        return value
+        return _untyped(value, path)
+
+    def _in_order(self, read: Mapping[str, Any], definition: Schema, path: str) -> list[Any]:
+        """Return the fields of an array-like class by position. Gaps before a given field are filled with defaults."""
+        fields = [*definition["fields"]]
+        while fields and fields[-1]["name"] not in read and not fields[-1]["required"]:
+            fields.pop()
+        values = []
+        for field in fields:
+            name = field["name"]
+            if name in read:
+                values.append(read[name])
+            elif field["required"]:
+                raise ValueProblem(f"{path}: the field {name!r} of {definition['name']} is missing")
+            elif "default" in field and _is_exact(field["default"], field["type"]):
+                values.append(self.from_json(field["default"], field["type"], f"{path}.{name}"))
+            else:
+                raise ValueProblem(
+                    f"{path}: give {name!r} too; {definition['name']} is sent by position, and only the server "
+                    "knows the default of that field"
+                )
+        return values
 
     def _union_from_text(self, text: str, schema: Schema, path: str) -> Any:
         members = [member for member in schema["members"] if member["kind"] != "null"]
@@ -137,10 +191,24 @@ class ValueReader:
     def _member(self, value: Any, union: Schema) -> Schema | None:
         """The only member of a union that a JSON value can belong to; None if there is none."""
         members = [member for member in union["members"] if self._takes(member, value)]
-        if len(members) > 1 and isinstance(value, dict) and "discriminator" in union:
-            field = union["discriminator"]
-            members = [m for m in members if value.get(field) in self._values_of(m, field)]
+        if not members and _is_number(value):
+            members = [member for member in union["members"] if member["kind"] == "decimal"]
+        if len(members) > 1 and "discriminator" in union:
+            members = [m for m in members if self._is_selected(m, value, union["discriminator"])]
+        if isinstance(
+            value, dict
+        ):  # an object is meant for an array-like class only if nothing else takes it
+            members.sort(
+                key=lambda m: m["kind"] == "ref" and self._definitions[m["name"]]["layout"] == "array"
+            )
         return members[0] if members else None
+
+    def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
+        """Return whether the discriminator of a value allows this member. Members without one are always allowed."""
+        tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
+        if not tags:
+            return True
+        return (value.get(discriminator) if isinstance(value, dict) else next(iter(value), None)) in tags
 
     def _takes(self, member: Schema, value: Any) -> bool:
         kind = member["kind"]
@@ -195,13 +263,13 @@ class ValueReader:
 
     def _parsed_file(self, text: str, path: str) -> Any:
         try:
-            return json_of(text_of(content_of(text, path)))
+            return parse_json(text_of(content_of(text, path)))
         except TextError as error:
             raise ValueProblem(f"{path}={text}: the file is not JSON: {error}") from None
 
     def _parsed(self, text: str, schema: Schema, path: str) -> Any:
         try:
-            return json_of(text)
+            return parse_json(text)
         except TextError as error:
             raise ValueProblem(f"{self._problem(text, schema, path)} ({error.reason})") from None
 
@@ -237,9 +305,52 @@ def jsonable(value: Any) -> Any:
     return value if value is None or isinstance(value, str | int) else str(value)
 
 
+def _float(text: str, path: str) -> float:
+    """Convert a number to the nearest float. Raises ValueProblem if it would become infinite or zero."""
+    number = float(text)
+    digits = text.lower().partition("e")[0]
+    if (math.isinf(number) or number == 0) and re.search("[1-9]", digits):
+        raise ValueProblem(f"{path}: {text[:40]} is outside the range of a float")
+    return number
+
+
+def _duration(text: str, path: str) -> str:
+    """Convert seconds to ISO 8601, which has its sign in front and no exponent."""
+    seconds = decimal.Decimal(text if _float(text, path) else 0)
+    return f"{'-' if seconds.is_signed() else ''}PT{seconds.copy_abs():f}S"
+
+
+_FROM_NUMBER: Mapping[str, Callable[[str, str], Any]] = {
+    "float": _float,
+    "timedelta": _duration,
+    "decimal": lambda text, path: text,
+}
+
+
+def _untyped(value: Any, path: str) -> Any:
+    """Return a parsed JSON value with ordinary floats."""
+    if isinstance(value, dict):
+        return {key: _untyped(item, f"{path}.{key}") for key, item in value.items()}
+    if isinstance(value, list):
+        return [_untyped(item, f"{path}[{i}]") for i, item in enumerate(value)]
+    return _float(value.text, path) if isinstance(value, _Literal) else value
+
+
+def _is_exact(default: Any, schema: Schema) -> bool:
+    """Return whether a default can be sent as the schema has it. A schema shows bytes and durations in another form."""
+    kind = schema["kind"]
+    if not isinstance(default, str | list | dict) or default in ([], {}):
+        return True
+    if kind == "union":
+        return all(_is_exact(default, member) for member in schema["members"] if member["kind"] != "null")
+    if kind in ("array", "set"):
+        return all(_is_exact(item, schema["items"]) for item in default)
+    return default == "" or kind in _AS_IN_SCHEMA
+
+
 def _json_or_text(text: str, path: str) -> Any:
     try:
-        return json_of(text)
+        return parse_json(text)
     except RepeatedNameError as error:
         raise ValueProblem(f"{path}: {error.reason}") from None
     except TextError:

@@ -14,9 +14,9 @@ from typing import Any
 
 from rpcfw._cli.notation import parameters_of
 from rpcfw._cli.output import suggestion
-from rpcfw._cli.values import ValueProblem, ValueReader, content_of
+from rpcfw._cli.values import ValueProblem, ValueReader, content_of, parse_json
 from rpcfw._core.interface import Schema
-from rpcfw._core.text.text_input import TextError, json_of, text_of
+from rpcfw._core.text.text_input import TextError, text_of
 
 
 def read_arguments(
@@ -118,7 +118,7 @@ def _decoded(data: bytes, where: str) -> str:
 
 def _object(text: str, where: str) -> dict[str, Any]:
     try:
-        value = json_of(text)
+        value = parse_json(text)
     except TextError as error:
         raise ValueProblem(f"{where} is not JSON: {error}") from None
     if not isinstance(value, dict):
@@ -131,7 +131,7 @@ def _object(text: str, where: str) -> dict[str, Any]:
 def _whole(text: str, names: Sequence[str], path: str) -> dict[str, Any]:
     """Read all arguments from one JSON object, or from a list in the order of the signature."""
     try:
-        value = json_of(text)
+        value = parse_json(text)
     except TextError as error:
         raise ValueProblem(f"{text[:40]!r} is not JSON: {error.reason}; the method is {path}") from None
     if isinstance(value, dict):

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from rpcfw._cli.output import CommandError, Exit, say
-from rpcfw._cli.values import ValueProblem, ValueReader
+from rpcfw._cli.values import ValueProblem, ValueReader, parse_json
 from rpcfw._core.interface import Schema
-from rpcfw._core.text.text_input import TextError, json_of, lines_of
+from rpcfw._core.text.text_input import TextError, lines_of
 
 _AHEAD = 64
 """Number of lines read ahead of the server."""
@@ -106,7 +106,7 @@ class ItemInput:
 
     def _value(self, reader: ValueReader, schema: Schema, number: int, line: str) -> Any:
         try:
-            return reader.from_json(json_of(line), schema, "item")
+            return reader.from_json(parse_json(line), schema, "item")
         except TextError as error:
             fix = "write one value per line, text in double quotes"
             if _is_text(schema):
@@ -163,7 +163,7 @@ def _is_text(schema: Schema) -> bool:
 
 def _is_json_text(line: str, schema: Schema) -> bool:
     try:
-        value = json_of(line)
+        value = parse_json(line)
     except TextError:
         return False
     return isinstance(value, str) or (value is None and schema["kind"] == "union")
