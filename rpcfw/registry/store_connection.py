@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Iterator, Mapping
 
 from rpcfw._core.endpoint import without_password
+from rpcfw._core.text.pem_files import for_openssl
 
 TLS_OPTIONS = ("ca", "cert", "key")
 _OTHER_NAME = frozenset({62, 64})
@@ -22,12 +23,29 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
     ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
     if key and not cert:
         raise ValueError(f"{without_password(url)!r}: key belongs to a certificate: name it with cert=FILE")
-    with _naming_files(url, f"ca={ca}"):
-        context = ssl.create_default_context(cafile=ca)
+    with _naming_files(url, f"ca={ca}"), for_openssl(ca or "") as roots:
+        context = ssl.create_default_context(cafile=roots or None)
     if cert:
-        with _naming_files(url, f"cert={cert}" + (f" with key={key}" if key else "")):
-            context.load_cert_chain(cert, key, password=_no_password)
+        files = f"cert={cert}" + (f" with key={key}" if key else "")
+        with _naming_files(url, files), for_openssl(cert) as chain, for_openssl(key or cert) as private:
+            context.load_cert_chain(chain, private, password=_no_password)
     return context
+
+
+def check_tls_files(url: str, options: Mapping[str, str]) -> None:
+    """Check the TLS files for a library that passes them to OpenSSL without decoding them. Raises ValueError."""
+    context = tls_context(url, options)
+    try:
+        if options.get("ca"):
+            context.load_verify_locations(options["ca"])
+        if options.get("cert"):
+            context.load_cert_chain(options["cert"], options.get("key"), password=_no_password)
+    except ssl.SSLError as error:
+        files = ", ".join(f"{name}={options[name]}" for name in TLS_OPTIONS if name in options)
+        raise ValueError(
+            f"{without_password(url)!r}: save {files} as UTF-8 with LF or CRLF line ends; this registry's client "
+            "library cannot read other encodings"
+        ) from error
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.pem_files import for_openssl
 from rpcfw.transport.link import Link
 from rpcfw.transport.pem import pem_problem
 from rpcfw.transport.tls_objects import AlertingHandshake, TlsObject
@@ -262,7 +263,8 @@ def _load_pair(context: ssl.SSLContext, certificate: Path, key: Path | None) -> 
     names = f"certificate {certificate}" if key is None else f"certificate {certificate} with key {key}"
     _must_be_readable(certificate, *([] if key is None else [key]))
     try:
-        context.load_cert_chain(certificate, key, password=_no_password)
+        with for_openssl(certificate) as chain, for_openssl(key or certificate) as private:
+            context.load_cert_chain(chain, private, password=_no_password)
     except ssl.SSLError as error:
         check = pem_problem(certificate, *([] if key is None else [key]))
         check = check or "both must be PEM, and the key that of the first certificate"
@@ -272,7 +274,8 @@ def _load_pair(context: ssl.SSLContext, certificate: Path, key: Path | None) -> 
 def _load_roots(context: ssl.SSLContext, ca: Path) -> None:
     _must_be_readable(ca)
     try:
-        context.load_verify_locations(ca)
+        with for_openssl(ca) as roots:
+            context.load_verify_locations(roots)
     except ssl.SSLError as error:
         reason, check = error.reason or error, pem_problem(ca) or "they must be PEM certificates"
         raise OSError(errno.EINVAL, f"cannot use roots {ca}: {reason}; {check}") from error

@@ -9,6 +9,8 @@ import datetime
 import ssl
 from pathlib import Path
 
+from rpcfw._core.text.pem_files import pem_text
+
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 _VERSION, _UTC_TIME = 0xA0, 0x17
 
@@ -41,7 +43,7 @@ def is_own_root(certificate: Path) -> bool:
 
 def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
     """Issuer, validity and subject. Raises OSError, ValueError or IndexError for a file without a certificate."""
-    text = certificate.read_text("latin-1")
+    text = pem_text(certificate.read_bytes())
     der = ssl.PEM_cert_to_DER_cert(text[text.index(_BEGIN) : text.index(_END) + len(_END)])
     _, whole, _ = _element(der)
     _, rest, _ = _element(whole)

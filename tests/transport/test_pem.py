@@ -10,22 +10,24 @@ from pathlib import Path
 import pytest
 import trustme
 
+from rpcfw.registry.redis import RedisRegistry
+from rpcfw.registry.store_connection import tls_context
 from rpcfw.transport import TlsConfig
 from rpcfw.transport.certificates import FollowingContext
+from rpcfw.transport.x509 import is_own_root
 
 Save = Callable[[bytes], bytes]
 FORMS: dict[str, Save] = {
     "as it is": bytes,
     "with a byte-order mark": lambda pem: b"\xef\xbb\xbf" + pem,
     "with the line ends of Windows": lambda pem: pem.replace(b"\n", b"\r\n"),
+    "in UTF-16": lambda pem: pem.decode().replace("\n", "\r\n").encode("utf-16"),
+    "with the line ends of old Macs": lambda pem: pem.replace(b"\n", b"\r"),
+    "appended with its byte-order mark": lambda pem: b"# roots\n\xef\xbb\xbf" + pem,
+    "with a comment in Latin-1": lambda pem: b"# M\xfcller\n" + pem,
     "with text around it": lambda pem: b"\n subject: CN=x\n\n" + pem + b"\n\n",
 }
 BROKEN: list[tuple[Save, str]] = [
-    (lambda pem: pem.decode().encode("utf-16"), "is saved as UTF-16: save it as UTF-8"),
-    (
-        lambda pem: pem.replace(b"\n", b"\r"),
-        "has lines that end as on old Macs: save it with the line ends of Unix",
-    ),
     (
         lambda pem: ssl.PEM_cert_to_DER_cert(pem.decode()),
         "is binary, DER or PKCS #12: convert it to PEM with openssl",
@@ -40,6 +42,23 @@ def test_roots_are_read_however_they_are_saved(tmp_path: Path, form: str) -> Non
     path = tmp_path / "ca.pem"
     path.write_bytes(FORMS[form](trustme.CA().cert_pem.bytes()))
     assert len(FollowingContext(TlsConfig(ca=path), "client").follow().get_ca_certs()) == 1
+
+
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_certificates_and_keys_are_read_in_utf_16(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_memfd: bool
+) -> None:
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    authority, certificate, key = trustme.CA(), tmp_path / "cert.pem", tmp_path / "key.pem"
+    certificate.write_text(authority.cert_pem.bytes().decode(), "utf-16")
+    key.write_text(authority.private_key_pem.bytes().decode(), "utf-16")
+    FollowingContext(TlsConfig(certificate=certificate, key=key), "server")
+    assert is_own_root(certificate)
+    options = {"ca": str(certificate), "cert": str(certificate), "key": str(key)}
+    assert len(tls_context("etcd://127.0.0.1", options).get_ca_certs()) == 1
+    with pytest.raises(ValueError, match=r"save ca=.*cert\.pem as UTF-8"):
+        RedisRegistry.from_url(f"rediss://127.0.0.1?ca={certificate}")
 
 
 @pytest.mark.parametrize(("save", "cause"), BROKEN)

@@ -32,7 +32,7 @@ from rpcfw.registry.remote import (
     split_options,
 )
 from rpcfw.registry.snapshots import SnapshotHub
-from rpcfw.registry.store_connection import TLS_OPTIONS, tls_context
+from rpcfw.registry.store_connection import TLS_OPTIONS, check_tls_files
 
 if TYPE_CHECKING:
     from rpcfw.registry.redis.store import RedisServer
@@ -97,7 +97,7 @@ class RedisRegistry:
             raise ValueError(f"{shown!r}: {tls[0]} is for TLS: write rediss://")
         if scheme == "rediss":
             # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
-            tls_context(url, options)
+            check_tls_files(url, options)
         if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
             raise ValueError(f"{shown!r}: {orphans[0]} is for Sentinels: name the primary with sentinel=NAME")
         if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:

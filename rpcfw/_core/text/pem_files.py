@@ -1,0 +1,43 @@
+"""Reads PEM files in any encoding that `text_input` supports, and passes them to OpenSSL, which reads only ASCII."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from rpcfw._core.text.text_input import TextError, text_of
+
+
+def pem_text(data: bytes) -> str:
+    """Decode a PEM file. Comments around the blocks may be in a legacy encoding."""
+    try:
+        text = text_of(data)
+    except TextError:
+        return data.decode("latin-1")
+    return text.replace("\N{BYTE ORDER MARK}", "")  # concatenated files have several
+
+
+@contextlib.contextmanager
+def for_openssl(path: Path | str) -> Iterator[str]:
+    """Yield the path of the file itself if OpenSSL can read it, and otherwise that of a temporary decoded copy.
+
+    On Linux the copy is in memory, so that a private key is not written to disk.
+    """
+    data = Path(path).read_bytes() if os.path.isfile(path) else b""  # a pipe can be read only once
+    decoded = pem_text(data).encode()
+    unchanged = data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
+    if decoded == unchanged or decoded == data.decode("latin-1").encode():
+        yield os.fspath(path)
+    elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("pem"), "wb", buffering=0) as memory:
+            memory.write(decoded)
+            yield f"/proc/self/fd/{memory.fileno()}"
+    else:
+        with tempfile.TemporaryDirectory() as folder:  # only this user can read it
+            copy = Path(folder, "decoded.pem")
+            copy.write_bytes(decoded)
+            yield str(copy)
