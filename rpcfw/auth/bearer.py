@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
-import logging
 import math
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -19,13 +18,14 @@ from rpcfw._core.interface import CallKind
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.metadata import pack_metadata
 from rpcfw._core.runtime.clock import wall_clock
+from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import secret_text_of
 from rpcfw.auth.credentials import is_date, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.refreshed import Refreshed
 from rpcfw.errors import Code, RpcError
 
-logger = logging.getLogger("rpcfw.auth")
+logger = get_logger("rpcfw.auth")
 
 _REFUSED_S: Final = 10.0
 """The least time between two replacements of refused tokens."""

@@ -9,7 +9,6 @@ import base64
 import contextlib
 import dataclasses
 import json
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -19,9 +18,10 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.text_input import TextError, hint_at, secret_text_of
 
-logger = logging.getLogger("rpcfw.auth")
+logger = get_logger("rpcfw.auth")
 
 Key = str | bytes | Mapping[str, Any]
 """The text of a PEM file or a JSON Web Key Set, a secret, or a dict of these by key id."""
