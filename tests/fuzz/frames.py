@@ -13,7 +13,6 @@ import dataclasses
 import functools
 import gc
 import logging
-import os
 import random
 import signal
 import sys
@@ -42,6 +41,7 @@ from tests.fuzz.mutation import LARGE_BYTES, Conversation, Mutator
 from tests.fuzz.services import CALLS, EXPECTED, Streams, Unary
 from tests.protocols.native.wire.ends import CLIENT, QUIET, SERVER, Ends, serve
 from tests.protocols.native.wire.links import FakeLink, parse, split, turn
+from tests.resident_memory import resident_bytes
 
 HANG_S = 5.0
 """What one frame may take. A bomb that is not refused at once takes longer."""
@@ -349,11 +349,6 @@ async def _record() -> Recorded:
         await ends.close()
         await server.close()
     return asked, answered
-
-
-def resident_bytes() -> int:
-    """Resident memory of this process."""
-    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 @contextlib.contextmanager

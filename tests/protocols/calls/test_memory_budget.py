@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Iterable
-from pathlib import Path
 from typing import Any, Protocol, cast
 
 import msgpack
@@ -30,6 +28,7 @@ from rpcfw._protocols.native.wire.frames import (
 )
 from tests.protocols.calls.place import Diary, Place, limits, until
 from tests.protocols.calls.rawpeer import RawPeer, header
+from tests.resident_memory import resident_bytes
 
 MB = 1_000_000
 CANCEL = int(Code.CANCELLED)
@@ -351,11 +350,6 @@ async def test_a_client_refuses_items_it_does_not_take_beyond_its_budget(here: P
 
 
 # ---------------------------------------------------------------------------------------------- announced, not sent
-
-
-def resident_bytes() -> int:
-    """What this process has of the machine's memory; buffers that the system has yet to fill are not in it."""
-    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 @pytest.mark.parametrize("kind", [CHUNK, REQUEST])
