@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncIterable, Callable
 from typing import Any, NoReturn, Self
@@ -11,6 +12,7 @@ from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
 from rpcfw._core.codec import Plan, fitting_items
 from rpcfw._core.items import Batch, Items
+from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import ITEMS
@@ -25,6 +27,8 @@ _MOST_ITEMS = 256
 """Only tiny items go in batches of more than `_BATCH_ITEMS`. Where each item is several objects, a larger batch makes
 Python's garbage collector run at the receiver, as it does after about 700 new objects."""
 _BATCH_BYTES = 32 * 1024
+_BATCH_S = 0.005
+"""If the last batch is older than this, an item is sent at once: the producer may compute without awaiting."""
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 """How wide the length of an array is, where it does not stand in the head itself."""
@@ -33,15 +37,15 @@ _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 class ItemSender:
     """Sends what an async iterator yields, in batches, as far as the credit goes.
 
-    Items are encoded when they are yielded, so the producer may reuse its objects. A batch leaves when it is full, or
-    when the producer waits for something.
+    Items are encoded when they are yielded, so the producer may reuse its objects. A batch is sent when it is full,
+    when the producer awaits something, or when the previous one is `_BATCH_S` old. The first item is sent at once.
 
     Attributes:
         traffic: is told what is sent, if there are observers.
     """
 
-    __slots__ = ("_batch", "_granted", "_loop", "_over", "_plan", "_scheduled", "_stream", "_window", "_writer",
-                 "traffic")  # fmt: skip
+    __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_loop", "_over", "_plan", "_scheduled", "_stream",
+                 "_window", "_writer", "traffic")  # fmt: skip
 
     def __init__(self, loop: asyncio.AbstractEventLoop, writer: FrameWriter, plan: Plan, stream: int) -> None:
         self._loop = loop
@@ -50,6 +54,8 @@ class ItemSender:
         self._stream = stream
         self._window = SendWindow(writer.limits.window_bytes)
         self._batch: list[bytes] = []
+        self._clock = exact_clock(loop)
+        self._due_at = -math.inf
         self._scheduled = False
         self._over = False
         self._granted: asyncio.Future[None] | None = None
@@ -60,7 +66,7 @@ class ItemSender:
         and MessageError for an item that cannot be serialized.
         """
         window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
-        iterator = aiter(items)
+        iterator, clock = aiter(items), self._clock
         size, most = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
         try:
             async for item in iterator:
@@ -81,7 +87,11 @@ class ItemSender:
                         self._loop.call_soon(self._turn)
                 batch.append(data)
                 count = len(batch)
-                if size >= _BATCH_BYTES or (
+                if clock() >= self._due_at:
+                    await self._send_batch()
+                    writer.flush()
+                    await asyncio.sleep(0)  # some loops only write between iterations
+                elif size >= _BATCH_BYTES or (
                     count >= _BATCH_ITEMS and (size >= _ENOUGH_BYTES or count >= _MOST_ITEMS)
                 ):
                     await self._send_batch()
@@ -146,6 +156,7 @@ class ItemSender:
             return
         head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
         body = head + b"".join(batch)
+        self._due_at = self._clock() + _BATCH_S
         self._window.credit -= cost_of(len(body), count)
         self._writer.send(ITEMS, 0, 0, self._stream, count, body)
         if self.traffic is not None:

@@ -13,6 +13,7 @@ from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.streams import ItemSender
 from rpcfw._protocols.native.wire.frames import ITEMS
+from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.native.wire.links import FakeLink, parse, split, turn
 
 
@@ -52,18 +53,21 @@ def batches(link: FakeLink) -> list[int]:
         (40_000, [1] * 600),
     ],
 )
+@virtual_time
 async def test_a_batch_is_full_as_the_document_says(size: int, expected: list[int]) -> None:
     link = FakeLink(Silent())
-    await sender(link).send_all(items(600, size))
+    await sender(link).send_all(items(601, size))
     await turn()
-    assert batches(link) == expected
+    assert batches(link) == [1, *expected]
 
 
+@virtual_time
 async def test_what_is_there_leaves_when_the_producer_waits() -> None:
     link, gate = FakeLink(Silent()), asyncio.Event()
 
     async def slow() -> AsyncIterator[bytes]:
         yield b"a"
+        yield b"b"
         yield b"b"
         await gate.wait()
         for _ in range(300):
@@ -71,19 +75,20 @@ async def test_what_is_there_leaves_when_the_producer_waits() -> None:
 
     sending = asyncio.ensure_future(sender(link).send_all(slow()))
     await turn(4)
-    assert batches(link) == [2]
+    assert batches(link) == [1, 2]
     gate.set()
     await sending
     await turn()
     assert batches(link) == [256, 44]
 
 
+@virtual_time
 async def test_without_credit_nothing_leaves_and_a_grant_lets_it_go_on() -> None:
     link = FakeLink(Silent())
-    paced = sender(link, window_bytes=1)
-    sending = asyncio.ensure_future(paced.send_all(items(600, 1)))
+    paced = sender(link, window_bytes=100)
+    sending = asyncio.ensure_future(paced.send_all(items(601, 1)))
     await turn(4)
-    assert batches(link) == [256]
+    assert batches(link) == [1, 256]
     paced.grant(256 * 80)
     await turn(4)
     assert batches(link) == [256]
@@ -91,3 +96,17 @@ async def test_without_credit_nothing_leaves_and_a_grant_lets_it_go_on() -> None
     await sending
     await turn()
     assert batches(link) == [88]
+
+
+@virtual_time
+async def test_items_are_written_while_the_producer_computes_without_awaiting() -> None:
+    link, written = FakeLink(Silent()), []
+
+    async def tokens() -> AsyncIterator[bytes]:
+        for seconds in (0, 0.03, 0.03, 0.002, 0.002, 0.002):
+            asyncio.get_running_loop().jump(seconds)
+            yield b"token"
+            written.append(batches(link))
+
+    await sender(link).send_all(tokens())
+    assert written == [[1], [1], [1], [], [], [3]]
