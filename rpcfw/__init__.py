@@ -29,6 +29,7 @@ from rpcfw._core.interface import (
     service,
     spec_of,
 )
+from rpcfw._core.items import aclosing
 from rpcfw._core.limits import ConnectionLimits, Settings
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedRequest, Side
@@ -99,6 +100,7 @@ __all__ = [
     "Skeleton",
     "Stub",
     "TlsConfig",
+    "aclosing",
     "connect",
     "current_call",
     "detached",

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from rpcfw._client.stub import Caller, Stub, bind_arguments, make_stub, with_options
+from rpcfw._client.stub import Caller, Stub, as_coroutine_function, bind_arguments, make_stub, with_options
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
 from rpcfw._core.metadata import Metadata
@@ -62,6 +62,7 @@ class GenericStub(Stub):
         super().__init__(client)
         self.spec = spec
 
+    @as_coroutine_function
     def call(self, method: str, /, **arguments: Any) -> Awaitable[Any]:
         """Make a call whose reply is one value. Raises TypeError for wrong arguments, RpcError as any call does."""
         spec = self.method(method)

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import inspect
 import math
+import sys
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, ClassVar, Protocol, Self, TypeVar
@@ -29,6 +31,7 @@ from rpcfw.errors import Code, InterfaceError, RpcError
 
 T = TypeVar("T")
 S = TypeVar("S")
+F = TypeVar("F", bound=Callable[..., Any])
 _FOREVER = math.inf
 _NAMED_CALLS = 100
 """The number of calls of a stub whose coroutines are named after their method."""
@@ -233,7 +236,19 @@ def _method(method: MethodSpec) -> Callable[..., Any]:
     call.__name__ = method.attribute
     call.__qualname__ = f"{method.service}.{method.attribute}"
     call.__doc__ = method.doc
-    return call
+    return call if method.kind.streams_out else as_coroutine_function(call)
+
+
+def as_coroutine_function(function: F) -> F:
+    """Mark a function that returns an awaitable, so that `inspect` and `asyncio` report it as a coroutine function.
+
+    An `async def` wrapper would add a coroutine to every call, and report wrong arguments only when it is awaited.
+    """
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    # Python 3.11 has no marker. `inspect` reads this flag, and the interpreter only uses it for real coroutines.
+    function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+    return function
 
 
 def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:

@@ -7,10 +7,12 @@ classes here do not: the next call continues where the cancelled one was.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, NoReturn, Protocol, Self
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 
+T = TypeVar("T")
 Batch = Sequence[Any]
 """At least one item, in order."""
 
@@ -244,3 +246,16 @@ def through(items: Any, layer: Callable[[Any], Any]) -> Any:
         layer: makes an async iterator from another one, and closes that when it is closed.
     """
     return Items(layer(items.batches())) if isinstance(items, Items) else layer(items)
+
+
+def aclosing(items: AsyncIterator[T]) -> contextlib.AbstractAsyncContextManager[AsyncIterator[T]]:
+    """Return a context manager that closes a stream when the block ends, and so ends its call.
+
+        async with rpcfw.aclosing(orders.watch("ada")) as items:
+            async for item in items:
+                break
+
+    Use it instead of `contextlib.aclosing`, which type checkers reject for a method that returns `AsyncIterator`.
+    """
+    closable: Any = items
+    return contextlib.aclosing(closable) if hasattr(items, "aclose") else contextlib.nullcontext(items)

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, AsyncIterator
 from typing import Any, assert_type
 
+import rpcfw
 from bazaar import stubs
 from bazaar.catalog import Cat, Colour, Dog, Item, ItemId
 from bazaar.contract import Users
@@ -46,6 +47,8 @@ async def call(market: MarketStub) -> None:
     assert_type(await market.pets(Cat()), Cat | Dog | None)
     async for item in market.watch("ada"):
         assert_type(item, Item)
+    async with rpcfw.aclosing(market.watch("ada")) as items:
+        assert_type(await anext(items), Item)
     async for word in market.talk(await words()):
         assert_type(word, str | None)
     await market.get("1")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
