@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections.abc import Callable
 from typing import Any
 
@@ -33,8 +34,8 @@ class Race:
         won: the one of these that has ended the race.
     """
 
-    __slots__ = ("_answer", "_before", "_caller", "_ending", "_interrupted", "_is_answer", "_metadata", "_waiter",
-                 "call", "handler", "running", "won")  # fmt: skip
+    __slots__ = ("_answer", "_before", "_caller", "_context", "_ending", "_interrupted", "_is_answer", "_metadata",
+                 "_waiter", "call", "handler", "running", "won")  # fmt: skip
 
     def __init__(
         self, handler: Handler, call: Call, is_answer: Callable[[BaseException], bool], ending: set[Task]
@@ -48,6 +49,7 @@ class Race:
         self._is_answer = is_answer
         self._ending = ending
         self._caller = caller
+        self._context = contextvars.copy_context()  # one timer starts the further attempts of many calls
         self._before = caller.cancelling()
         self._answer: Task | None = None  # a declared error that has not ended the race
         self._waiter: asyncio.Future[None] | None = None
@@ -60,7 +62,7 @@ class Race:
         if call.reply_metadata is not None:  # the caller gets only those of the winner
             metadata = Metadata()
             call = msgspec.structs.replace(call, reply_metadata=metadata)
-        task = asyncio.get_running_loop().create_task(_attempt(self.handler, call))
+        task = self._context.run(asyncio.get_running_loop().create_task, _attempt(self.handler, call))
         self.running[task] = metadata
         self._ending.add(task)
         task.add_done_callback(self._ended)

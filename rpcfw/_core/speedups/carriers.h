@@ -14,6 +14,8 @@ typedef struct {
     PyObject *looking, *counters; /* who counts the calls; NULL where nobody does */
     PyObject *clock;              /* by which they are counted and logged, or None */
     PyObject *skips_served;       /* whether an observer need not be told of a call; NULL where there is none */
+    PyObject *context;            /* of the connection; each call gets a copy */
+    PyObject *task_factory;       /* returns the loop's task factory, or None */
     Counts *counts;
     PyObject *metadata; /* of the last call that had some */
     Py_ssize_t max_streams, max_metadata;
@@ -126,7 +128,7 @@ static int relay_wake(Relay *self) {
 
 static int served_end(Served *self, PySendResult status, PyObject *result);
 
-/* What became of a step of the handler. Takes over `result`. */
+/* What became of a step of the handler. Takes over `result`. If the handler has ended, so does its call. */
 static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *result, PyObject **to) {
     if (status == PYGEN_NEXT) {
         *to = result;
@@ -135,13 +137,24 @@ static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *re
     Served *served = self->served;
     self->served = NULL;
     Py_CLEAR(self->awaitable);
-    Py_CLEAR(self->context);
     Py_CLEAR(self->task); /* a reference cycle */
-    self->retired = 1;
+    self->retired = self->runs = 1;
     int ended = served_end(served, status, result);
+    self->runs = 0;
     Py_DECREF(served);
     *to = ended < 0 ? NULL : Py_NewRef(Py_None);
     return ended < 0 ? PYGEN_ERROR : PYGEN_RETURN;
+}
+
+/* As `relay_stepped`, then leave the handler's context. Serializers, observers and logging run before that. */
+static PySendResult relay_leave(Relay *self, PySendResult status, PyObject *result, PyObject **to) {
+    status = relay_stepped(self, status, result, to);
+    if (PyContext_Exit(self->context) < 0) {
+        Py_CLEAR(*to);
+        status = PYGEN_ERROR;
+    }
+    if (self->awaitable == NULL) Py_CLEAR(self->context);
+    return status;
 }
 
 /* A handler cannot resume or close itself, whose code may have its task and so this coroutine. */
@@ -176,8 +189,7 @@ static PySendResult relay_send(Relay *self, PyObject *value, PyObject **to) {
     self->runs = 1;
     PySendResult status = PyIter_Send(self->awaitable, value, &result);
     self->runs = 0;
-    if (PyContext_Exit(self->context) < 0) status = PYGEN_ERROR;
-    return relay_stepped(self, status, result, to);
+    return relay_leave(self, status, result, to);
 }
 
 static PyObject *relay_send_method(Relay *self, PyObject *value) {
@@ -229,17 +241,17 @@ static PyObject *relay_throw(Relay *self, PyObject *const *arguments, Py_ssize_t
     self->runs = 1;
     PyObject *result = call_method1(self->awaitable, str_throw, error);
     self->runs = 0;
-    if (PyContext_Exit(self->context) < 0) Py_CLEAR(result);
-    if (result != NULL) return result;
-    PySendResult status = PYGEN_ERROR;
-    if (PyErr_ExceptionMatches(PyExc_StopIteration)) {
+    PySendResult status = result != NULL ? PYGEN_NEXT : PYGEN_ERROR;
+    if (result == NULL && PyErr_ExceptionMatches(PyExc_StopIteration)) {
         PyObject *stop = caught();
         result = PyObject_GetAttr(stop, str_value);
         Py_DECREF(stop);
         status = result == NULL ? PYGEN_ERROR : PYGEN_RETURN;
     }
     PyObject *ended = NULL;
-    if (relay_stepped(self, status, result, &ended) == PYGEN_RETURN) PyErr_SetNone(PyExc_StopIteration);
+    status = relay_leave(self, status, result, &ended);
+    if (status == PYGEN_NEXT) return ended;
+    if (status == PYGEN_RETURN) PyErr_SetNone(PyExc_StopIteration);
     Py_XDECREF(ended);
     return NULL;
 }
@@ -254,6 +266,7 @@ static PyObject *relay_close(Relay *self, PyObject *Py_UNUSED(none)) {
     if (status == 0) PyErr_SetNone(PyExc_GeneratorExit); /* which its caller is told, as of any other end */
     PyObject *ended = NULL;
     relay_stepped(self, PYGEN_ERROR, NULL, &ended);
+    Py_CLEAR(self->context);
     return ended;
 }
 
@@ -287,8 +300,8 @@ static PyObject *relay_getattro(PyObject *self, PyObject *name) {
     return PyObject_GetAttr(awaitable, name);
 }
 
-static PyObject *relay_yes(PyObject *Py_UNUSED(self), void *Py_UNUSED(closure)) { Py_RETURN_TRUE; }
-static PyObject *relay_no(PyObject *Py_UNUSED(self), void *Py_UNUSED(closure)) { Py_RETURN_FALSE; }
+static PyObject *relay_running(Relay *self, void *Py_UNUSED(closure)) { return PyBool_FromLong(self->runs); }
+static PyObject *relay_suspended(Relay *self, void *Py_UNUSED(closure)) { return PyBool_FromLong(!self->runs); }
 
 static PyMemberDef relay_members[] = {
     {"_asyncio_future_blocking", T_BOOL, offsetof(Relay, blocking), 0, NULL},
@@ -298,8 +311,8 @@ static PyMemberDef relay_members[] = {
 };
 
 static PyGetSetDef relay_getset[] = {
-    {"cr_suspended", relay_yes, NULL, NULL, NULL},
-    {"cr_running", relay_no, NULL, NULL, NULL},
+    {"cr_suspended", (getter)relay_suspended, NULL, NULL, NULL},
+    {"cr_running", (getter)relay_running, NULL, NULL, NULL},
     {NULL},
 };
 

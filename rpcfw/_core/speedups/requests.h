@@ -74,14 +74,14 @@ HOLDS(Requests, requests, connection, metadata)
 static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
     static char *names[] = {"connection", "unusual", "fallback",    "session", "exchanges", "methods",
                             "loop",       "counts",  "max_streams", "looking", "counters",  "skips_served",
-                            "max_metadata", "clock", NULL};
+                            "max_metadata", "clock", "context", "task_factory", NULL};
     PyObject *connection, *unusual, *fallback, *session, *exchanges, *methods, *loop, *counts, *looking, *counters;
-    PyObject *skips_served, *clock;
+    PyObject *skips_served, *clock, *context, *task_factory;
     Py_ssize_t max_streams, max_metadata;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnO", names, &connection, &unusual, &fallback,
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnOO!O", names, &connection, &unusual, &fallback,
                                      &Receiver_Type, &session, &PyDict_Type, &exchanges, &PyList_Type, &methods, &loop,
                                      &Counts_Type, &counts, &max_streams, &looking, &counters, &skips_served,
-                                     &max_metadata, &clock))
+                                     &max_metadata, &clock, &PyContext_Type, &context, &task_factory))
         return -1;
     requests_clear(self);
     self->connection = Py_NewRef(connection);
@@ -98,6 +98,8 @@ static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
     if (looking != Py_None) self->looking = Py_NewRef(looking);
     if (counters != Py_None) self->counters = Py_NewRef(counters);
     self->clock = Py_NewRef(clock);
+    self->context = Py_NewRef(context);
+    self->task_factory = Py_NewRef(task_factory);
     if (skips_served != Py_None) self->skips_served = Py_NewRef(skips_served);
     return 0;
 }
@@ -194,8 +196,7 @@ failed:
 }
 
 /* The handler waits, for `yielded`, which is taken over: its carrier goes on with it. */
-static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyObject *awaitable,
-                              PyObject *yielded) {
+static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyObject *yielded) {
     served->task = Py_NewRef(relay->task);
     PyObject *call = served_call(served);
     PyObject *arguments[] = {self->unusual, call, relay->task};
@@ -204,7 +205,6 @@ static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyOb
         Py_DECREF(yielded);
         return -1;
     }
-    relay->awaitable = Py_NewRef(awaitable);
     relay->served = (Served *)Py_NewRef((PyObject *)served);
     relay->yielded = yielded;
     if (relay_show(relay) < 0) return -1;
@@ -234,15 +234,10 @@ static int requests_tell(Requests *self, Served *served, PyObject *context) {
     return status;
 }
 
-/* Run the handler, now, until it ends or waits. */
-static int requests_run(Requests *self, Method *method, Relay *relay, Served *served) {
+/* Run the handler until it ends or waits. Its task and its context are entered, and both are left here. */
+static int requests_run(Requests *self, Method *method, Relay *relay, Served *served, PyObject *context) {
     PyObject *result = NULL, *awaitable = NULL, *task = relay->task;
     Py_ssize_t references = Py_REFCNT(task) - 1; /* without the one for being the current task */
-    PyObject *context = PyContext_CopyCurrent();
-    if (context == NULL || PyContext_Enter(context) < 0) {
-        Py_XDECREF(context);
-        return -1;
-    }
     Py_XSETREF(relay->context, Py_NewRef(context));
     PySendResult status = PYGEN_ERROR;
     relay->runs = 1;
@@ -266,32 +261,27 @@ static int requests_run(Requests *self, Method *method, Relay *relay, Served *se
         } else
             Py_SETREF(awaitable, as_async->am_await(awaitable));
     }
+    relay->awaitable = awaitable; /* now, so that the handler finds its own frame in its task */
     if (awaitable != NULL) status = PyIter_Send(awaitable, Py_None, &result);
+    int ended = 0;
+    if (status != PYGEN_NEXT) {
+        Py_CLEAR(relay->awaitable); /* and with it what its variables held */
+        ended = served_end(served, status, result);
+        Py_CLEAR(relay->context);
+    }
     relay->runs = 0;
-    PyObject *type = NULL, *error = NULL, *traceback = NULL;
-    if (status == PYGEN_ERROR) PyErr_Fetch(&type, &error, &traceback);
+    PyObject *error = ended < 0 ? caught() : NULL;
     if (PyContext_Exit(context) < 0 || done(call2(leave_task, self->loop, task)) < 0) {
-        Py_XDECREF(awaitable);
-        Py_DECREF(context);
-        Py_XDECREF(result);
-        Py_XDECREF(type);
+        if (status == PYGEN_NEXT) Py_DECREF(result);
         Py_XDECREF(error);
-        Py_XDECREF(traceback);
         return -1;
     }
-    if (status == PYGEN_ERROR) PyErr_Restore(type, error, traceback);
-    int ended;
-    if (status == PYGEN_NEXT) {
-        ended = requests_hand_over(self, relay, served, awaitable, result);
-        Py_DECREF(awaitable);
-        Py_DECREF(context);
-        return ended;
+    if (status == PYGEN_NEXT) return requests_hand_over(self, relay, served, result);
+    if (error != NULL) {
+        PyErr_SetObject((PyObject *)Py_TYPE(error), error);
+        Py_DECREF(error);
+        return -1;
     }
-    Py_CLEAR(relay->context);
-    Py_XDECREF(awaitable); /* and with it what its variables held */
-    Py_DECREF(context);
-    ended = served_end(served, status, result);
-    if (ended < 0) return -1;
     int is_used = relay_is_used(relay, task, references);
     if (is_used < 0) return -1;
     if (is_used || method->idle != NULL) return relay_retire(relay);
@@ -324,6 +314,10 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
         Py_XDECREF(key);
         if (is_used) return is_used;
     }
+    PyObject *factory = PyObject_CallNoArgs(self->task_factory);
+    if (factory == NULL) return -1;
+    Py_DECREF(factory);
+    if (factory != Py_None) return 1; /* it has to make the handler's task */
     PyObject *counter = NULL;
     if (self->counters != NULL) { /* the first call of a method asks for its counter */
         counter = PyDict_GetItemWithError(self->counters, method->entry);
@@ -348,7 +342,9 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
     PyObject *data = PyBytes_FromStringAndSize(body, size), *record = NULL, *arguments = NULL;
     Relay *relay = NULL;
     Served *served = NULL;
-    if (data == NULL || (record = PyObject_CallOneArg(method->decode, data)) == NULL ||
+    PyObject *context = PyContext_Copy(self->context); /* validators run in the call's own context too */
+    int is_entered = context != NULL && PyContext_Enter(context) == 0;
+    if (!is_entered || data == NULL || (record = PyObject_CallOneArg(method->decode, data)) == NULL ||
         (arguments = PyObject_CallOneArg(astuple, record)) == NULL) {
         if (PyErr_ExceptionMatches(PyExc_Exception)) { /* it is decoded once more where the error is told */
             PyErr_Clear();
@@ -388,8 +384,11 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
         served->counter->request_bytes += size;
     }
     self->counts->running++;
-    status = requests_run(self, method, relay, served);
+    status = requests_run(self, method, relay, served, context);
+    is_entered = 0;
 end:
+    if (is_entered && PyContext_Exit(context) < 0) status = -1;
+    Py_XDECREF(context);
     Py_XDECREF(data);
     Py_XDECREF(record);
     Py_XDECREF(arguments);

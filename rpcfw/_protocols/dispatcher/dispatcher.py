@@ -7,6 +7,7 @@ core takes, and those end here too unless they return a small result.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from asyncio import Task
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -27,7 +28,7 @@ from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.dispatcher.methods import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import is_redirect, is_refusal, outward, told
-from rpcfw._protocols.dispatcher.tasks import drop, has_begun, task_starter
+from rpcfw._protocols.dispatcher.tasks import HandlerTask, drop, has_begun, task_starter
 from rpcfw.errors import Code, RpcError
 
 Read = Callable[[ServedMethod], Sequence[Any]]
@@ -101,7 +102,7 @@ class Dispatcher(Counts):
         Returns:
             The task of the call, which never fails; None when it was refused. End it by `cancel`, not by itself.
         """
-        method, packed = self.methods.get(path), b""
+        method, packed, variables = self.methods.get(path), b"", contextvars.copy_context()
         try:
             packed = self._pack(metadata)
             if method is None:
@@ -110,7 +111,7 @@ class Dispatcher(Counts):
                 raise RpcError(Code.UNAVAILABLE, "the server has shut down; call another one")
             if self.running >= self.max_running:
                 raise self.overload()
-            arguments = tuple(self._read(method, read))
+            arguments = tuple(variables.run(self._read, method, read))
         except RpcError as error:
             error.executed = False
 
@@ -128,7 +129,12 @@ class Dispatcher(Counts):
         call = Call(method.spec, arguments, context.deadline, packed, None, context)
         self.observe(context, call)
         self.running += 1
-        task = task_starter(loop)(self.run(context, method, call), loop=loop, name=path)
+        if loop.get_task_factory() is None:
+            task = task_starter(loop)(
+                self.run(context, method, call), loop=loop, name=path, context=variables
+            )
+        else:
+            task = variables.run(self._start_by_factory, context, method, call)
         if not context.ended:
             context.task = task
         return task
@@ -144,11 +150,11 @@ class Dispatcher(Counts):
         if not task or (context.cancelled and not insist):
             return
         context.cancelled = True
-        if has_begun(task):
-            task.cancel()
-        else:
+        if isinstance(task, HandlerTask) and not has_begun(task):
             drop(task)
             self.finish(context)
+        else:
+            task.cancel()
 
     def hold(self, context: ServerContext, size: int) -> None:
         """Count a large message against the server's memory until its call has ended.
@@ -308,6 +314,26 @@ class Dispatcher(Counts):
             context.observation = None  # it may have an error, whose frames have the context
             seen.end()
         context.finish()
+
+    def _start_by_factory(self, context: ServerContext, method: ServedMethod, call: Call) -> Task[None]:
+        """Start a call through the loop's task factory, which libraries such as Sentry use to isolate tasks."""
+        run = self.run(context, method, call)
+
+        def end_if_not_run(_: object = None) -> None:
+            if not context.ended:  # the task was cancelled before its first step, or the factory failed
+                run.close()
+                self.failed(context, method, asyncio.CancelledError())
+                self.finish(context)
+
+        try:
+            task = asyncio.get_running_loop().create_task(run)
+        except BaseException:
+            end_if_not_run()
+            raise
+        if isinstance(task, Task):
+            task.set_name(method.path)
+        task.add_done_callback(end_if_not_run)
+        return task
 
     def _read(self, method: ServedMethod, read: Read) -> Sequence[Any]:
         try:

@@ -50,7 +50,7 @@ if sys.version_info >= (3, 12):
     start_task: Callable[..., asyncio.Task[Any]] = functools.partial(asyncio.Task, eager_start=True)
 else:
     start_task: Callable[..., asyncio.Task[Any]] = HandlerTask
-"""Runs a handler: takes the coroutine, `loop` and `name`."""
+"""Runs a handler: takes the coroutine, `loop`, `name` and `context`."""
 
 
 def may_nest() -> bool:

@@ -6,6 +6,7 @@ A session knows no calls. It gives each frame to the handler of its type, which 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -59,12 +60,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         on_lost: called once at the end with the reason, a sentence, and what broke the link, if anything did.
         on_congestion: called when the link takes no more for now.
 
+    Attributes:
+        context: the context variables as they were when the connection was opened. Only copies of it are entered.
     """
 
     # they are read for every call, and Python is slower with this number of attributes in a dict
     __slots__ = ("_gone", "_lingering", "_liveness", "_on_congestion", "_on_lost", "_on_open", "_ping_guard", "_pings",
                  "_progress", "_progress_at", "_reason", "_timer", "_until_gone", "_waiting_pongs",
-                 "_waits_for_reader", "budget", "link", "load", "on_pong", "peer_certificate", "peer_load",
+                 "_waits_for_reader", "budget", "context", "link", "load", "on_pong", "peer_certificate", "peer_load",
                  "peer_name", "settings")  # fmt: skip
 
     writer: FrameWriter
@@ -84,6 +87,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         on_congestion: Callable[[], None] = lambda: None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
+        self.context = contextvars.copy_context()
         self._reader = FrameReader(
             resources.scratch,
             max_frame_bytes=settings.max_frame_bytes,
@@ -274,7 +278,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         if self._waits_for_reader and not self.link.is_closing():
-            self.link.resume_reading()
+            # The loop runs later reads in the context of this call, which may be that of a handler that wrote a reply.
+            self.context.copy().run(self.link.resume_reading)
         self.writer.resume()
 
     # heartbeat

@@ -87,14 +87,15 @@ class SimLoop(SimSockets, VirtualLoop):
         *,
         loop: object = None,
         name: str | None = None,
+        context: contextvars.Context | None = None,
         late: bool = False,
     ) -> asyncio.Task[T]:
         """Make a task that starts at once, if Python supports that and it is not to be late. Servers use it for
         handlers.
         """
         if late or sys.version_info < (3, 12):
-            return SimHandlerTask(coro, loop=self, name=name)
-        return SimTask(coro, loop=self, name=name, eager_start=True)
+            return SimHandlerTask(coro, loop=self, name=name, context=context)
+        return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
         """An empty context on the current host, for objects that outlive the calling code."""

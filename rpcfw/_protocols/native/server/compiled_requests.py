@@ -17,7 +17,7 @@ from rpcfw._core.observers.observer import Side
 from rpcfw._core.observers.server import CountedCall
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.dispatcher.tasks import may_nest
+from rpcfw._protocols.dispatcher.tasks import HandlerTask, may_nest
 from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw._protocols.native.server.requests import ServerRequests
 from rpcfw._protocols.native.wire.frames import TICKS_PER_S
@@ -48,6 +48,8 @@ def compiled_requests(connection: ServerRequests) -> Any:
         counters=None if observers.counting is None else observers.counters,
         skips_served=observers.skips_served,
         max_metadata=connection.session.settings.max_metadata_bytes,
+        context=connection.session.context,
+        task_factory=loop.get_task_factory,
         clock=exact_clock(loop) if slow_path.is_timed else None,
     )
 
@@ -81,7 +83,7 @@ class _SlowPath:
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
 
     def tell(self, call: Call, size: int, context: Context) -> None:
-        """Notify observers of a call that they do not skip. This runs in the handler's context, as will `conclude`."""
+        """Notify observers of a call that they do not skip. This runs in the handler's context."""
         _exchange_of(call).context = context
         Observation.begin(self._observe(call, self._observers.clock(), size))
 
@@ -106,19 +108,13 @@ class _SlowPath:
         error: BaseException | None,
         begun: tuple[float, int],
     ) -> None:
-        """End a call that needs more than a small reply.
+        """End a call that needs more than a small reply. This runs in the handler's task and context.
 
         `body` is the encoded result, or None if encoding failed. `begun` holds the start time, if `is_timed`, and the
         size of the arguments.
         """
         connection, exchange = self._connection, _exchange_of(call)
-        if exchange.context is not None:
-            context, exchange.context = exchange.context, None
-            try:
-                context.run(self.conclude, entry, call, result, body, error, begun)
-            finally:
-                error = None  # as below
-            return
+        context, exchange.context = exchange.context, None
         if exchange.stream not in connection._exchanges:  # the handler never suspended
             self.goes_on(call, False)
         exchange.task = False
@@ -133,16 +129,13 @@ class _SlowPath:
                 connection._start_task(_reraise(problem), loop=connection._loop, name=entry.path)
         finally:
             error = None  # its traceback refers to this frame: a reference cycle
-        if exchange.held:
-            if exchange.observation is not None:
-                exchange.observation.replied()
-            sending = connection._start_task(
-                self._until_sent(exchange), loop=connection._loop, name=entry.path
-            )
-            if exchange.task is not None:  # otherwise it has already ended
-                exchange.task = sending
-        else:
-            connection.dispatcher.finish(exchange)
+            if exchange.held:
+                if exchange.observation is not None:
+                    exchange.observation.replied()
+                # The context is entered now, so the task has to start in the next loop iteration.
+                exchange.task = HandlerTask(self._until_sent(exchange), name=entry.path, context=context)
+            else:
+                connection.dispatcher.finish(exchange)
 
     def _observe(self, call: Call, began: float, size: int) -> CountedCall:
         """Return the observation of a call that the core has already counted as begun."""

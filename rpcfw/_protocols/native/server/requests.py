@@ -143,14 +143,16 @@ class ServerRequests:
             if size >= HELD_BYTES:
                 dispatcher.hold(exchange, size)
             is_small = size < HELD_BYTES and not is_parted
+            context = self.session.context.copy()  # validators run in the call's own context too
             try:
                 if is_small:
-                    decode = entry.decode_record
-                    arguments = astuple(decode(body))
+                    arguments = astuple(context.run(entry.decode_record, body))
                 elif is_parted:
-                    arguments = entry.codec.arguments.decode_parts(self.session.head, memoryview(body))
+                    arguments = context.run(
+                        entry.codec.arguments.decode_parts, self.session.head, memoryview(body)
+                    )
                 else:
-                    arguments = entry.codec.arguments.decode(body)
+                    arguments = context.run(entry.codec.arguments.decode, body)
             except Exception as error:
                 dispatcher.budget.give(exchange.held)
                 if isinstance(error, MemoryError):
@@ -174,8 +176,13 @@ class ServerRequests:
         dispatcher.running += 1
         if deadline < self._deadlines.next_look:
             self._deadlines.watch(deadline)
-        start = self._start_task
-        task = start(dispatcher.run(exchange, entry, call), loop=self._loop, name=entry.path)
+        if self._loop.get_task_factory() is None:
+            start = self._start_task
+            task = start(
+                dispatcher.run(exchange, entry, call), loop=self._loop, name=entry.path, context=context
+            )
+        else:
+            task = context.run(dispatcher._start_by_factory, exchange, entry, call)
         if exchange.task is not None:  # otherwise it has already ended
             exchange.task = task
         if self._compiled is not None and not STARTS_AT_ONCE and not self._compiled.paused:
