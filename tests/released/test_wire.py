@@ -10,6 +10,7 @@ import pytest
 
 import rpcfw
 from tests.released.conversation import (
+    RESET,
     SERVER,
     RecordedServer,
     client_options,
@@ -38,8 +39,12 @@ async def test_a_server_answers_a_client_of_the_release_as_its_own_did(release: 
         while server.running:
             await asyncio.sleep(0)
     recorded = heard_from(said, SERVER)
+    cancelled = {frame.stream for who, frame in said if who != SERVER and frame.kind == RESET}
     for stream, before in recorded.items():
-        assert answered[stream].items[: len(before.items)] == before.items
+        count = len(before.items)
+        if stream in cancelled:  # how far it got depends on how its items were batched
+            count = min(count, max(1, len(answered[stream].items)))
+        assert answered[stream].items[:count] == before.items[:count]
         assert [
             _known(end, old) for end, old in zip(answered[stream].ends, before.ends, strict=True)
         ] == before.ends
