@@ -14,6 +14,10 @@ class Registry(Protocol):
 
     While a registry cannot be reached, watchers keep what they know, and registrations are made again as soon as it
     can. Only `close` ends a watch or a registration that is in progress.
+
+    A registry that polls may also define ``def resolve_now(self, service: str) -> None``. Clients call it when they
+    lose a server, and every second while a listed server is unavailable or none is listed. It must not block, and has
+    to limit the rate of its own requests.
     """
 
     @property

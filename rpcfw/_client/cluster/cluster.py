@@ -10,8 +10,9 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import inspect
 from collections import Counter
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
@@ -65,6 +66,10 @@ class Cluster(RetryableHandler):
         self.options = options
         self.balancer = balancer
         self._source = source
+        resolve_now = getattr(source, "resolve_now", None)  # an optional method of registries
+        self._resolver: Callable[[str], object] | None = (
+            None if inspect.iscoroutinefunction(resolve_now) else resolve_now
+        )
         self.client_id = f"{shared.rng.getrandbits(64):016x}"
         connection = shared.options
         shared.options = dataclasses.replace(
@@ -233,10 +238,23 @@ class Cluster(RetryableHandler):
                 await asyncio.sleep(_WATCH_AGAIN_S)
 
     async def _check_registry(self, registry: Registry) -> None:
-        """Ask the registry for its problem at intervals: while it cannot be reached, its watches say nothing."""
+        """Poll the registry's problem, which its watches do not report, and request new lists for outdated pools."""
         while True:
             self._tell_of_registry(registry)
+            if self._resolver is not None:
+                for pool in self._pools.values():
+                    if pool.may_be_outdated():
+                        self._resolve_now(pool.service)
             await asyncio.sleep(_ASK_REGISTRY_S)
+
+    def _resolve_now(self, service: str) -> None:
+        if self._resolver is None:
+            return
+        try:
+            self._resolver(service)
+        except Exception:
+            self._resolver = None
+            logger.exception("resolve_now(%r) of the registry failed and will not be called again", service)
 
     def _tell_of_registry(self, registry: Registry) -> None:
         if registry.problem != self._problem:
@@ -272,6 +290,8 @@ class Cluster(RetryableHandler):
             if anew:
                 pool.forget_statistics(peer)
             pool.changed(peer)
+            if pool.is_unavailable(peer):
+                self._resolve_now(pool.service)
 
 
 def _order(known: Registration) -> tuple[str, ...]:

@@ -120,6 +120,16 @@ class KnownNodes:
                 node.unlisted_at = now
         self._refresh()
 
+    def may_be_outdated(self) -> bool:
+        """Return whether the registry lists no node, or one that is unavailable and may have been replaced."""
+        listed = [node for node in self.nodes.values() if node.unlisted_at is None]
+        return self._known and (not listed or any(self.is_unavailable(node.peer) for node in listed))
+
+    def is_unavailable(self, peer: Peer) -> bool:
+        """Return whether a peer is a node of this service that is down, draining, stalled or unhealthy."""
+        is_lost = (peer.attempted and not peer.up) or peer.stalled or self.service in peer.unhealthy
+        return is_lost and peer.address in self.nodes
+
     def changed(self, peer: Peer) -> None:
         """The state of a peer has changed."""
         if peer.address in self.nodes:

@@ -1,12 +1,14 @@
 """`DnsRegistry`: endpoints from DNS, by the addresses of a name with a port, or by the SRV records of a name.
 
-A record is looked up again when its TTL has expired; if that fails, the last answer is used. This module decides when
-to ask. `lookup` asks, and `endpoints` makes endpoints of the records.
+A record is looked up again when its TTL has expired, or earlier if a client loses a server, as in gRPC. If a lookup
+fails, the last answer is used. This module decides when to ask. `lookup` asks, and `endpoints` makes endpoints of the
+records.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import ipaddress
 import random
@@ -32,6 +34,8 @@ SERVICE = "{service}"
 """Placeholder in a name for the service's name, in lower case, with hyphens for all but letters and digits."""
 _FIRST_RETRY_S, _MAX_RETRY_S = 1.0, 30.0
 _SPREAD = 0.1
+_EARLY_BACKOFF = 1.25
+"""Growth of the delay between early lookups that find no change. It is slow, because a cache may hide the change."""
 
 
 class DnsRegistry:
@@ -122,6 +126,16 @@ class DnsRegistry:
         """See `Registry.watch`."""
         return self._hub.watch(service)
 
+    def resolve_now(self, service: str) -> None:
+        """Look up a watched service before its TTL expires. Clients call this while they cannot reach a server.
+
+        The lookup starts at least a second after the previous one. While the answer stays the same, that delay grows
+        to `DnsOptions.min_ttl_s`.
+        """
+        followed = self._followed.get(self._name_for(service))
+        if followed is not None:
+            followed.requested.set()
+
     async def services(self) -> frozenset[str]:
         """Raise RpcError UNIMPLEMENTED: a name server does not list its names."""
         raise RpcError(
@@ -164,15 +178,19 @@ class DnsRegistry:
 
     async def _follow(self, followed: _Followed) -> None:
         rng = self._rng or new_rng()
+        loop, min_ttl_s = asyncio.get_running_loop(), self._options.min_ttl_s
+        first_delay_s = delay_s = min(_FIRST_RETRY_S, min_ttl_s)
         failures = 0
         while True:
+            was_requested, before = followed.requested.is_set(), followed.endpoints
+            followed.requested.clear()
             try:
                 found = await followed.finder.find()
             except LookupFailed as error:
                 self._set_problem(
                     followed, str(error), "; the last answer is still used" if followed.endpoints else ""
                 )
-                pause_s = min(min(_FIRST_RETRY_S, self._options.min_ttl_s) * 2.0**failures, _MAX_RETRY_S)
+                pause_s = min(first_delay_s * 2.0**failures, _MAX_RETRY_S)
                 failures = min(failures + 1, 10)
             else:
                 failures = 0
@@ -181,9 +199,14 @@ class DnsRegistry:
                 for service in self._hub.watched():
                     if self._name_for(service) == followed.finder.name:
                         self._publish(service, found.endpoints)
-                pause_s = max(self._options.min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
-            # Never early, and with jitter, so that clients do not all ask when a record expires.
-            await asyncio.sleep(pause_s * (1.0 + _SPREAD * rng.random()))
+                pause_s = max(min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
+            in_vain = was_requested and followed.endpoints == before
+            delay_s = min(delay_s * _EARLY_BACKOFF, min_ttl_s) if in_vain else first_delay_s
+            jitter = 1.0 + _SPREAD * rng.random()  # so that clients do not all ask when a record expires
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(loop.time() + pause_s * jitter):
+                    await asyncio.sleep(delay_s * jitter)
+                    await followed.requested.wait()
 
     def _publish(self, service: str, endpoints: Sequence[Ranked]) -> None:
         self._hub.publish(
@@ -215,6 +238,7 @@ class _Followed:
     task: asyncio.Task[Any] | None = None
     endpoints: tuple[Ranked, ...] | None = None
     problem: str = ""
+    requested: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
 
 
 def _number(query: dict[str, str], name: str, default: float) -> float:

@@ -35,7 +35,8 @@ class DnsOptions:
         labels: labels of all endpoints.
         family: ``4``, ``6``, ``any`` for both, or ``auto``: IPv6 only if there is no IPv4 address, so that a server
             with both does not count as two.
-        min_ttl_s: the shortest time between two lookups, in seconds, above 0, whatever the TTL.
+        min_ttl_s: the shortest time between two regular lookups, in seconds, above 0, whatever the TTL. After a
+            failed lookup or the loss of a server, the first few lookups come sooner.
         max_ttl_s: the longest time between two lookups.
     """
 
