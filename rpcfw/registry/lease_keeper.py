@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from typing import Protocol
 
@@ -85,13 +86,14 @@ class LeaseKeeper:
         self._rng = rng
         self._backoff = Backoff(rng)
         self._held: dict[str, list[_Block]] = {}
-        self._differing: dict[str, Registration] = {}
+        self._differing: OrderedDict[str, Registration] = OrderedDict()
         """Keys whose state in the store may differ from the desired one, each with its last desired registration."""
         self._leaving: dict[str, list[asyncio.Future[None]]] = {}
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._problem = ""
         self._renew_at = 0.0
+        self._renewal_requested = False
         self._closed = False
 
     @contextlib.asynccontextmanager
@@ -123,6 +125,11 @@ class LeaseKeeper:
         finally:
             if self._drop(block):
                 await self._until_removed(registration.key)
+
+    def renew_now(self) -> None:
+        """Renew all leases without waiting for the interval, because the store may have lost registrations."""
+        self._renewal_requested = True
+        self._changed.set()
 
     async def close(self) -> None:
         """Remove all registrations, for at most `LEAVING_S`, and end. May be called again."""
@@ -221,6 +228,8 @@ class LeaseKeeper:
     async def _reconcile(self) -> None:
         """Renew the leases if it is time, then send the store all differences."""
         now = asyncio.get_running_loop().time()
+        if self._renewal_requested:
+            self._renewal_requested, self._renew_at = False, now
         if now >= self._renew_at and self._held:
             desired = {key: stack[-1].registration for key, stack in self._held.items()}
             kept = [registration for key, registration in desired.items() if key not in self._differing]

@@ -207,6 +207,55 @@ async def test_registrations_come_back_at_the_primary_that_sentinels_name() -> N
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("rule", ["+subscribe", "-subscribe"])
+async def test_watchers_and_servers_follow_a_planned_failover(
+    rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redis_watch, "READ_S", 3600.0)
+    # Sentinel cannot demote the old primary or close its connections, so only its announcement reveals the failover.
+    undemotable = (
+        "--user",
+        "default",
+        "on",
+        "nopass",
+        "~*",
+        "&*",
+        "+@all",
+        "-slaveof",
+        "-replicaof",
+        "-client",
+    )
+    with (
+        owned(Redis("--repl-diskless-sync-delay", "0", *undemotable)) as old,
+        owned(Redis("--replicaof", "127.0.0.1", str(old.port))) as new,
+    ):
+        await old.start()
+        await new.start()
+        await told(new, "master_link_status:up")
+        lines = ("sentinel down-after-milliseconds main 60000", "sentinel failover-timeout main 60000")
+        with owned(RedisSentinel(old.port, *lines, f"user default on nopass &* +@all {rule}")) as sentinel:
+            await sentinel.start()
+            url = f"redis://127.0.0.1:{sentinel.port}?sentinel=main&lease_s=3600&timeout_s=20"
+            server, client, late = open_registry(url), open_registry(url), open_registry(url)
+            async with (
+                contextlib.aclosing(client.watch(ORDERS)) as watch,
+                server.register(registration(7001)),
+            ):
+                await anext(watch)
+                await until(client, registration(7001))
+                async with asyncio.timeout(PATIENCE_S):
+                    while b"+OK" not in await sentinel.ask(command("SENTINEL", "FAILOVER", "main")):
+                        await asyncio.sleep(0.05)
+                await told(new, "role:master")
+                async with server.register(registration(7002)):  # usually reaches only the old primary
+                    await told(sentinel, f"address=127.0.0.1:{new.port}")
+                    async with late.register(registration(7003)):
+                        await until(client, registration(7001), registration(7002), registration(7003))
+            for registry in (server, client, late):
+                await registry.close()
+
+
+@pytest.mark.integration
 async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() -> None:
     async with primary_and_replica() as (old, new):
         name = Relay(

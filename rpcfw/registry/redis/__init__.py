@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode, urlunsplit
 
@@ -78,6 +78,7 @@ class RedisRegistry:
         self._problems = Problems(self._set_problem)
         self._followers: dict[str, tuple[RedisFollower, asyncio.Task[None]]] = {}
         self._listening: asyncio.Task[None] | None = None
+        self._sentinel_tasks: list[asyncio.Task[None]] = []
         self._ending: set[asyncio.Task[None]] = set()
         self._lease_keeper: LeaseKeeper | None = None
 
@@ -129,7 +130,13 @@ class RedisRegistry:
                 report=lambda problem: self._problems.report("registrations", problem),
                 rng=rng,
             )
-        return self._lease_keeper.register(registration)
+        return self._register(self._lease_keeper, registration)
+
+    @asynccontextmanager
+    async def _register(self, keeper: LeaseKeeper, registration: Registration) -> AsyncIterator[None]:
+        self._follow_sentinels()
+        async with keeper.register(registration):
+            yield
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
         """See `Registry.watch`. Watchers of one service share one follower."""
@@ -147,13 +154,29 @@ class RedisRegistry:
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
         self._hub.close()
-        tasks = [*self._ending, *(task for _, task in self._followers.values())]
+        tasks = [*self._ending, *self._sentinel_tasks, *(task for _, task in self._followers.values())]
         if self._listening is not None:
             tasks.append(self._listening)
         await end_all(tasks)
         self._followers.clear()
         self._listening = None
         await self._server.close()
+
+    def _follow_sentinels(self) -> None:
+        if not self._sentinel_tasks and not self._hub.closed:
+            self._sentinel_tasks = self._server.follow_sentinels(self._failed_over, new_rng())
+
+    def _failed_over(self) -> None:
+        """Subscribe and read at the new primary, and restore registrations that only the old one received."""
+        if self._hub.closed:
+            return
+        if self._listening is not None:
+            self._end(self._listening)
+            self._listening = asyncio.create_task(self._listen(new_rng()), name="rpcfw changes in redis")
+        for follower, _ in self._followers.values():
+            follower.failed_over()
+        if self._lease_keeper is not None:
+            self._lease_keeper.renew_now()
 
     # ------------------------------------------------------------------------------------ watched services
 
@@ -173,6 +196,7 @@ class RedisRegistry:
         rng = new_rng()
         task = asyncio.create_task(follower.run(report, rng), name=f"rpcfw watch of {service}")
         self._followers[service] = (follower, task)
+        self._follow_sentinels()
         if self._listening is None:
             self._listening = asyncio.create_task(self._listen(rng), name="rpcfw changes in redis")
 

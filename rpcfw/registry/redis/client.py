@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlencode
 
@@ -35,6 +35,8 @@ class Clients:
     """The server's address, for messages."""
     redis: Redis
     sentinels: Sequence[Redis] = ()
+    find_primary: Callable[[], Awaitable[object]] | None = None
+    """Asks the Sentinels for the address of the primary."""
 
     async def close(self) -> None:
         """Close all connections. May be called again."""
@@ -95,4 +97,5 @@ def _by_sentinels(
         f"{primary} (Sentinels {hosts})",
         found.master_for(primary, **{**of_primary, **tls}),
         tuple(found.sentinels),
+        lambda: found.discover_master(primary),
     )

@@ -12,13 +12,14 @@ import random
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any, cast
 
+from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
 from rpcfw.registry.redis.client import open_clients
 from rpcfw.registry.redis.errors import forbidden, is_read_only, unavailable
 from rpcfw.registry.redis.scripts import PUT, READ, REMOVE, SERVICES, channel_of, keys_of, services_of
 from rpcfw.registry.registration import MAX_REGISTRATION_BYTES, Registration
-from rpcfw.registry.remote import StoreUnavailable, bytes_of
+from rpcfw.registry.remote import Backoff, StoreUnavailable, bytes_of
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 MAX_SERVICES = 20_000
@@ -28,6 +29,8 @@ _AT_ONCE = 4
 """Maximum concurrent requests; each has a connection."""
 _OWNER_BITS = 64
 _PUBLISHED = b"OK"
+_FAILOVERS = "+switch-master"
+"""The channel on which a Sentinel announces a new primary."""
 
 
 class RedisServer:
@@ -44,19 +47,32 @@ class RedisServer:
         self._prefix = prefix
         self._timeout_s = timeout_s
         self._turn = asyncio.Semaphore(_AT_ONCE)
+        self._primary: object = None
+        """The address that the Sentinels reported last."""
+        self._failovers = 0
 
     async def run(self, script: str, keys: tuple[str, ...], *arguments: str | bytes) -> Any:
-        """Run a script. Raises `StoreUnavailable`."""
+        """Run an idempotent script, and repeat it if the primary changed meanwhile. Raises `StoreUnavailable`."""
         async with self._turn:
             with self._translated():
                 async with asyncio.timeout(self._timeout_s):
                     try:
-                        return await cast(Any, self._clients.redis.eval(script, len(keys), *keys, *arguments))
+                        while True:
+                            failovers = self._failovers
+                            result = await cast(
+                                Any, self._clients.redis.eval(script, len(keys), *keys, *arguments)
+                            )
+                            if failovers == self._failovers:
+                                return result
+                            await self._disconnect()
                     except RedisError as error:
                         if is_read_only(error):
-                            # Another server is the primary now. New connections ask the Sentinels again.
-                            await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
+                            await self._disconnect()  # another server is the primary now
                         raise
+
+    async def _disconnect(self) -> None:
+        """Close the idle connections. New ones ask the Sentinels, or resolve the host name, again."""
+        await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
 
     def refusal(self, said: bytes) -> str:
         """The message for a missing permission that a script has returned."""
@@ -80,14 +96,57 @@ class RedisServer:
         names = await self.run(SERVICES, (services_of(self._prefix),), str(MAX_SERVICES))
         return frozenset(name.decode(errors="replace") for name in names)
 
-    @contextlib.asynccontextmanager
-    async def changes(self) -> AsyncIterator[Changes]:
+    def changes(self) -> contextlib.AbstractAsyncContextManager[Changes]:
         """The changes that servers publish from now on. Raises `StoreUnavailable`, also inside the block."""
-        pubsub = self._clients.redis.pubsub()
+        return self._subscription(self._clients.redis, channel_of(self._prefix))
+
+    def follow_sentinels(
+        self, failed_over: Callable[[], None], rng: random.Random
+    ) -> list[asyncio.Task[None]]:
+        """Start one task for each Sentinel, which moves to a new primary and then calls `failed_over`.
+
+        After a planned failover, the old primary keeps its connections and accepts writes for about ten seconds, so no
+        error reveals the change.
+        """
+        return [
+            asyncio.create_task(
+                self._follow(sentinel, failed_over, Backoff(rng)), name="rpcfw redis sentinel"
+            )
+            for sentinel in self._clients.sentinels
+        ]
+
+    async def _follow(self, sentinel: Redis, failed_over: Callable[[], None], backoff: Backoff) -> None:
+        while True:
+            with contextlib.suppress(StoreUnavailable):
+                async with self._subscription(sentinel, _FAILOVERS) as messages:
+                    while True:
+                        await messages.next()  # also returns when the subscription begins
+                        await self._check_primary(failed_over)
+                        backoff.reset()
+            with contextlib.suppress(StoreUnavailable):  # poll if the user is not allowed to subscribe
+                await self._check_primary(failed_over)
+            await asyncio.sleep(backoff.next_s())
+
+    async def _check_primary(self, failed_over: Callable[[], None]) -> None:
+        assert self._clients.find_primary is not None
+        with self._translated():
+            primary = await self._clients.find_primary()
+            before = self._primary or cast(Any, self._clients.redis.connection_pool).master_address
+            self._primary = primary
+            if before not in (None, primary):
+                self._failovers += 1
+                try:
+                    await self._disconnect()
+                finally:
+                    failed_over()
+
+    @contextlib.asynccontextmanager
+    async def _subscription(self, client: Redis, channel: str) -> AsyncIterator[Changes]:
+        pubsub = client.pubsub()
         try:
             with self._translated():
                 async with asyncio.timeout(self._timeout_s):
-                    await pubsub.subscribe(channel_of(self._prefix))
+                    await pubsub.subscribe(channel)
                 yield Changes(pubsub, self._clients.name)
         finally:
             with contextlib.suppress(RedisError, OSError):
@@ -108,14 +167,14 @@ class RedisServer:
 
 
 class Changes:
-    """The messages on the channel of changes."""
+    """The messages on one channel."""
 
     def __init__(self, pubsub: Any, name: str) -> None:
         self._pubsub = pubsub
         self._name = name
 
     async def next(self) -> str:
-        """The next service that has changed; empty when the subscription begins. Raises `StoreUnavailable`."""
+        """Return the next message, or an empty string when the subscription begins. Raises `StoreUnavailable`."""
         asked = False
         while True:
             message = await self._pubsub.get_message(timeout=SILENCE_S)

@@ -64,6 +64,11 @@ class RedisFollower:
         """Read now: something has changed, or may have."""
         self._woken.set()
 
+    def failed_over(self) -> None:
+        """Read from the new primary now, and allow servers one lease to find it too."""
+        self._back_at = None
+        self.wake()
+
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
         """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
         loop = asyncio.get_running_loop()
