@@ -11,12 +11,13 @@ import dataclasses
 import enum
 import json
 import os
+import re
 import signal
 import sys
 import textwrap
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from rpcfw._cli.values import jsonable
 from rpcfw._core.text.printable import as_json, as_line, as_text
@@ -63,6 +64,7 @@ _REFUSED = (
 )
 
 
+_INDENTATION = re.compile(r"\n *")
 _NULL_BYTES = "source code string cannot contain null bytes"
 """Python's message for a module that is saved as UTF-16."""
 
@@ -150,10 +152,19 @@ def _write(text: str) -> None:
     sys.stdout.flush()
 
 
-def to_json(value: Any, *, indent: int | None = None) -> str:
+def to_json(value: Any, *, indent: Literal[2] | None = None) -> str:
     """Encode a value as JSON. Types that JSON lacks are written in the way that `rpcfw._cli.values` reads them."""
+    import orjson  # imported here, so that --help does not load it
+
+    value = jsonable(value)
     in_ascii = not (sys.stdout.encoding or "").lower().startswith("utf")
-    return as_json(json.dumps(jsonable(value), ensure_ascii=in_ascii, indent=indent))
+    # orjson rejects integers over 64 bits, lone surrogates and deep nesting, and cannot escape to ASCII.
+    with contextlib.suppress(orjson.JSONEncodeError):
+        text = orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
+        if text.isascii() or not in_ascii:
+            # A single line keeps its space after each comma and colon, which scripts may match.
+            return as_json(text if indent else _INDENTATION.sub("", text.replace(",\n", ", \n")))
+    return as_json(json.dumps(value, ensure_ascii=in_ascii, indent=indent))
 
 
 def put_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

@@ -61,16 +61,21 @@ class Registration:
 
     def to_json(self) -> bytes:
         """The form in which registries store it, without labels that name files of this host."""
-        return msgspec.json.encode(
-            {
-                "service": self.service,
-                "endpoint": str(public(self.endpoint)),
-                "version": self.version,
-                "instance": self.instance,
-                "started_at": self.started_at,
-                "format": FORMAT,
-            }
-        )
+        import orjson  # imported here, so that programs without a registry do not load it
+
+        entry = {
+            "service": self.service,
+            "endpoint": str(public(self.endpoint)),
+            "version": self.version,
+            "instance": self.instance,
+            "started_at": self.started_at,
+            "format": FORMAT,
+        }
+        try:
+            return orjson.dumps(entry)
+        except orjson.JSONEncodeError:
+            # msgspec accepts integers over 64 bits, and raises ValueError for lone surrogates.
+            return msgspec.json.encode(entry)
 
     @classmethod
     def from_json(cls, data: bytes | str) -> Registration:

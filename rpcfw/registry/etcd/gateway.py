@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import json
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeVar
 
 import aiohttp
 import msgspec
+import orjson
 
 from rpcfw.registry.etcd.errors import ErrorBody, EtcdRefusal, refusal, translated
 from rpcfw.registry.etcd.login import PATH, AuthenticateResponse, EtcdLogin
@@ -101,6 +103,13 @@ class _StreamMessage(msgspec.Struct, frozen=True):
 def base64_of(data: bytes | str) -> str:
     """The encoding of keys and values in requests."""
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
+
+
+def _to_json(body: Any) -> str:
+    try:
+        return orjson.dumps(body).decode()
+    except orjson.JSONEncodeError:  # a password from the environment may contain lone surrogates
+        return json.dumps(body)
 
 
 def _headers(token: str) -> dict[str, str]:
@@ -227,7 +236,9 @@ class Gateway:
             raise StoreUnavailable("the registry is closed")
         if self._session is None:
             # No limit: each watch needs its own connection, and there are as many as watched services.
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=0), json_serialize=_to_json
+            )
         return self._session
 
 
