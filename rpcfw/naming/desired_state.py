@@ -1,15 +1,20 @@
 """The registrations and names that this process wants its registries to keep.
 
-Each change has a number, which registries confirm. `replica` sends the state to a registry.
+Each change has a number, which registries confirm. `replica` sends the state to a registry. A request replaces the
+whole content of a lease, so the state is split into shards with one lease each, and a change sends only its own shard.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Claim
 from rpcfw.registry import Registration
+
+SHARD_SIZE = 16
+"""The maximum number of registrations and names under one lease."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -36,67 +41,24 @@ class DesiredEntry:
         return bool(self.name), self.name or self.registration.key
 
 
-class DesiredState:
-    """All registrations and names of this process.
-
-    Args:
-        lease: the ID of this process's lease at all registries.
+@dataclasses.dataclass(slots=True, eq=False)
+class Shard:
+    """The registrations and names under one lease.
 
     Attributes:
-        number: the number of the latest change.
+        lease: the ID of the lease at all registries.
+        number: the number of the latest change to this shard.
+        held: the blocks for each key. The last one takes precedence.
     """
 
-    def __init__(self, lease: str) -> None:
-        self.lease = lease
-        self.number = 0
-        self._held: dict[tuple[bool, str], list[DesiredEntry]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._held)
-
-    def enter(self, entry: DesiredEntry) -> None:
-        """Add a block, which takes precedence over others of the same key. Raises RpcError ALREADY_EXISTS."""
-        others = self._held.get(entry.what, [])
-        if entry.name and others and not entry.replace:
-            message = f"{entry.name!r} is already bound by this process; rebind it, or take another name"
-            raise RpcError(Code.ALREADY_EXISTS, message, executed=False)
-        if entry.name:
-            for other in others:
-                other.lost = f"{entry.name!r} was rebound by this process"
-            self._held.pop(entry.what, None)
-        self.number += 1
-        entry.number = self.number
-        self._held.setdefault(entry.what, []).append(entry)
-
-    def drop(self, entry: DesiredEntry) -> bool:
-        """Remove a block. True when the desired state has changed by it."""
-        stack = self._held.get(entry.what, [])
-        if entry not in stack:
-            return False
-        was_wanted = stack[-1] is entry
-        stack.remove(entry)
-        if not stack:
-            del self._held[entry.what]
-        if was_wanted:
-            self.number += 1
-        return was_wanted
-
-    def lose(self, what: tuple[bool, str], message: str) -> None:
-        """Remove a name that a registry has given to another process."""
-        for entry in self._held.pop(what, []):
-            entry.lost = message
-            self.number += 1
-
-    def clear(self) -> None:
-        """Remove all blocks."""
-        if self._held:
-            self._held.clear()
-            self.number += 1
+    lease: str
+    number: int = 0
+    held: dict[tuple[bool, str], list[DesiredEntry]] = dataclasses.field(default_factory=dict)
 
     def wanted(self) -> tuple[list[str], list[Claim]]:
-        """The registrations and names, as `NameService.register` takes them."""
+        """Return the registrations and names, as `NameService.register` takes them."""
         registrations, claims = [], []
-        for stack in self._held.values():
+        for stack in self.held.values():
             entry = stack[-1]
             text = entry.registration.to_json().decode()
             if entry.name:
@@ -104,3 +66,88 @@ class DesiredState:
             else:
                 registrations.append(text)
         return registrations, claims
+
+
+class DesiredState:
+    """All registrations and names of this process.
+
+    Args:
+        lease: the ID of the first lease, and the prefix of all others.
+
+    Attributes:
+        number: the number of the latest change.
+        shards: all shards, ordered by their latest change.
+    """
+
+    def __init__(self, lease: str) -> None:
+        self.number = 0
+        self.shards: dict[Shard, None] = {}
+        self._lease = lease
+        self._with_room: list[Shard] = []
+        self._shard_of: dict[tuple[bool, str], Shard] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._shard_of)
+
+    def enter(self, entry: DesiredEntry) -> None:
+        """Add a block, which takes precedence over others of the same key. Raises RpcError ALREADY_EXISTS."""
+        shard = self._shard_of.get(entry.what) or self._add_key(entry.what)
+        stack = shard.held[entry.what]
+        if entry.name and stack:
+            if not entry.replace:
+                message = f"{entry.name!r} is already bound by this process; rebind it, or take another name"
+                raise RpcError(Code.ALREADY_EXISTS, message, executed=False)
+            stack.pop().lost = f"{entry.name!r} was rebound by this process"
+        stack.append(entry)
+        self._changed(shard)
+        entry.number = self.number
+
+    def drop(self, entry: DesiredEntry) -> bool:
+        """Remove a block. True when the desired state has changed by it."""
+        shard = self._shard_of.get(entry.what)
+        if shard is None or entry not in (stack := shard.held[entry.what]):
+            return False
+        was_wanted = stack[-1] is entry
+        stack.remove(entry)
+        if not stack:
+            self._remove_key(entry.what)
+        elif was_wanted:
+            self._changed(shard)
+        return was_wanted
+
+    def lose(self, what: tuple[bool, str], message: str) -> None:
+        """Remove a name that a registry has given to another process."""
+        if what in self._shard_of:
+            for entry in self._remove_key(what):
+                entry.lost = message
+
+    def clear(self) -> None:
+        """Remove all blocks."""
+        for what in [*self._shard_of]:
+            self._remove_key(what)
+
+    def changed_since(self, number: int) -> list[Shard]:
+        """Return the shards that have changed after the change with this number."""
+        return [*itertools.takewhile(lambda shard: shard.number > number, reversed(self.shards))]
+
+    def _add_key(self, what: tuple[bool, str]) -> Shard:
+        if not self._with_room:
+            self._with_room.append(Shard(f"{self._lease}-{len(self.shards)}" if self.shards else self._lease))
+        shard = self._shard_of[what] = self._with_room[-1]
+        shard.held[what] = []
+        if len(shard.held) == SHARD_SIZE:
+            self._with_room.pop()
+        return shard
+
+    def _remove_key(self, what: tuple[bool, str]) -> list[DesiredEntry]:
+        shard = self._shard_of.pop(what)
+        if len(shard.held) == SHARD_SIZE:
+            self._with_room.append(shard)
+        self._changed(shard)
+        return shard.held.pop(what)
+
+    def _changed(self, shard: Shard) -> None:
+        self.number += 1
+        shard.number = self.number
+        self.shards.pop(shard, None)
+        self.shards[shard] = None

@@ -139,6 +139,7 @@ class NamingRegistry:
         self._desired.clear()
         if was_registered:
             self._desired_changed()
+            self._notifier.notify()
             await self._until_confirmed()
         self._services.clear()
         await asyncio.gather(*(replica.close() for replica in self._replicas))
@@ -208,6 +209,8 @@ class NamingRegistry:
         for replica in self._replicas:
             replica.start()
         self._desired.enter(entry)
+        if entry.replace:
+            self._notifier.notify()  # the previous block for this name may still be waiting
         self._desired_changed()
         try:
             await self._until_kept(entry)
@@ -274,7 +277,6 @@ class NamingRegistry:
     def _desired_changed(self) -> None:
         for replica in self._replicas:
             replica.desired_changed()
-        self._notifier.notify()
 
     # ------------------------------------------------------------------------------------- watched services
 
@@ -326,6 +328,7 @@ class NamingRegistry:
         log.warning("%s", refusal.message)
         self._desired.lose((True, refusal.what), refusal.message)
         self._desired_changed()
+        self._notifier.notify()
 
     # ------------------------------------------------------------------------------------- older names
 

@@ -1,4 +1,4 @@
-"""A client's connection to one of its registries: a session, a lease that it renews, and a watch for each service.
+"""A client's connection to one of its registries: a session, leases that it renews, and a watch for each service.
 
 The session shows whether the registry is there. As soon as one begins, the client registers everything again, so a
 restarted registry is complete at once. `registry` combines several replicas into one registry.
@@ -11,14 +11,14 @@ import contextlib
 import contextvars
 import errno
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any, Protocol
 
 from rpcfw._client.client import Client
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
-from rpcfw.naming.desired_state import DesiredState
+from rpcfw.naming.desired_state import DesiredState, Shard
 from rpcfw.naming.interface import LEASE_S, Granted, NameService, Refusal, Terms
 from rpcfw.naming.snapshot_reader import SnapshotReader
 from rpcfw.naming.view import Entries
@@ -101,6 +101,9 @@ class RegistryReplica:
         self._unavailable: set[str] = set()
         """The tasks whose fault is that the registry is unavailable."""
         self._desired = desired
+        self._accepted: dict[Shard, int] = {}
+        """The number of each shard that the registry has accepted last."""
+        self._refusals: dict[Shard, list[Refusal]] = {}
         self._observer = observer
         self._rng = rng
         self._run = ""
@@ -247,19 +250,28 @@ class RegistryReplica:
     # ------------------------------------------------------------------------------------------------ the lease
 
     async def _keep_registered(self) -> None:
-        """Register the desired state whenever it changes or was refused in part, and renew the lease in between."""
+        """Register the shards that have changed, and renew all leases periodically."""
         loop, backoff = asyncio.get_running_loop(), Backoff(self._rng)
+        renew_at = self._next_renewal()
         while True:
             self._desired_changed.clear()
-            must_register = self.confirmed != self._desired.number or bool(self.refused)
-            if must_register or self._desired:
-                if not await self._try("registering", self._register if must_register else self._renew):
-                    await self._change_until(loop.time() + backoff.next_s())
-                    continue
+            succeeded = True
+            if loop.time() >= renew_at:
+                succeeded = await self._try("registering", self._renew)
+                if succeeded:
+                    renew_at = self._next_renewal()
+            if self.confirmed != self._desired.number or self._refusals:
+                succeeded &= await self._try("registering", self._register)
+                renew_at = min(renew_at, self._next_renewal())  # the registry may have shortened its leases
+            if succeeded:
                 backoff.reset()
-            if self.confirmed == self._desired.number:
-                wait_s = self.lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
-                await self._change_until(loop.time() + wait_s)
+                await self._change_until(renew_at)
+            else:
+                await self._change_until(loop.time() + backoff.next_s())
+
+    def _next_renewal(self) -> float:
+        interval_s = self.lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
+        return asyncio.get_running_loop().time() + interval_s
 
     async def _change_until(self, until: float) -> None:
         """Wait until this time, or until the desired state changes."""
@@ -269,29 +281,63 @@ class RegistryReplica:
 
     async def _register(self) -> None:
         number = self._desired.number
-        registrations, claims = self._desired.wanted()
-        granted = Granted(self.lease_s)
-        if registrations or claims or number:
-            granted = await self.stub.register(self._desired.lease, number, registrations, claims)
-        self._granted(number, granted)
+        shards = dict.fromkeys([*self._desired.changed_since(self.confirmed), *self._refusals])
+        await _for_each(shards, self._register_shard)
+        if len(shards) > 1:  # a request may have overtaken the one that released its name or made room for it
+            await _for_each([*self._refusals], self._register_shard)
+        self.confirmed = number
+        self._report()
+
+    async def _register_shard(self, shard: Shard) -> None:
+        number, (registrations, claims) = shard.number, shard.wanted()
+        try:
+            granted = await self.stub.register(shard.lease, number, registrations, claims)
+        except RpcError as error:
+            # An empty shard that was never granted a lease must not block the others.
+            if (
+                registrations
+                or claims
+                or shard in self._accepted
+                or error.code is not Code.RESOURCE_EXHAUSTED
+            ):
+                raise
+        else:
+            self._accepted[shard] = number
+            self._granted(shard, granted)
 
     async def _renew(self) -> None:
-        number = self.confirmed
-        granted = await self.stub.renew(self._desired.lease, number)
+        shards = [
+            shard
+            for shard, number in self._accepted.items()
+            if shard.held
+            and shard.number == number
+            and shard not in self._refusals  # `_register` sends the others
+        ]
+        await _for_each(shards, self._renew_shard)
+        if shards and self.confirmed == self._desired.number:
+            self._report()
+
+    async def _renew_shard(self, shard: Shard) -> None:
+        granted = await self.stub.renew(shard.lease, self._accepted[shard])
         if granted is None:  # the registry does not know the lease: register again
             self.confirmed = -1
         else:
-            self._granted(number, granted)
+            self._granted(shard, granted)
 
-    def _granted(self, number: int, granted: Granted) -> None:
-        self.confirmed = number
+    def _granted(self, shard: Shard, granted: Granted) -> None:
         self.lease_s = _plausible(granted.lease_s, at_least_s=0.1, default_s=LEASE_S)
-        self.refused = {(refusal.is_name, refusal.what): refusal for refusal in granted.refused}
+        self._refusals.pop(shard, None)
+        if granted.refused:
+            self._refusals[shard] = granted.refused
         for refusal in granted.refused:
-            if refusal.is_name and refusal.code == Code.ABORTED:
+            if refusal.is_name and refusal.code == Code.ABORTED and (True, refusal.what) in shard.held:
                 self._observer.name_lost(refusal)
+
+    def _report(self) -> None:
+        refusals = [refusal for refusals in self._refusals.values() for refusal in refusals]
+        self.refused = {(refusal.is_name, refusal.what): refusal for refusal in refusals}
         # A name that is taken is an error for the caller of `bind`, not a fault of the registry. A full registry is.
-        full = [refusal.message for refusal in granted.refused if refusal.code == Code.RESOURCE_EXHAUSTED]
+        full = [refusal.message for refusal in refusals if refusal.code == Code.RESOURCE_EXHAUSTED]
         self._set_fault("registering", f"the registry {self.url}: {full[0]}" if full else "")
         self._observer.status_changed(self)
 
@@ -320,6 +366,13 @@ class RegistryReplica:
         while True:
             await self._try(service, read)
             await asyncio.sleep(backoff.next_s())
+
+
+async def _for_each(shards: Collection[Shard], send: Callable[[Shard], Coroutine[Any, Any, None]]) -> None:
+    """Send a request for each shard concurrently. Raises the first error after all requests have ended."""
+    for outcome in await asyncio.gather(*map(send, shards), return_exceptions=True):
+        if outcome is not None:
+            raise outcome
 
 
 def _plausible(time_s: float, *, at_least_s: float, default_s: float) -> float:

@@ -102,7 +102,8 @@ class LeaseTable:
             for key, (text, registration) in wanted.items()
             if (refusal := self._declare(now, lease, key, (text, registration))) is not None
         ]
-        for name in [name for name in lease.claims if name not in {claim.name for claim in claims}]:
+        claimed = {claim.name for claim in claims}
+        for name in [name for name in lease.claims if name not in claimed]:
             self._release(lease, name)
         lease.lost = {claim.name: lease.lost[claim.name] for claim in claims if claim.name in lease.lost}
         return refused + [

@@ -13,7 +13,7 @@ import contextvars
 import dataclasses
 import itertools
 import weakref
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from typing import NoReturn
 
 from rpcfw.errors import Code, RpcError
@@ -37,6 +37,7 @@ class MemoryStore:
         self.lease_s = lease_s
         self._stopped = ""
         self._entries: dict[str, _Entry] = {}
+        self._by_service: dict[str, dict[str, Registration]] = {}
         self._next = itertools.count().__next__
         self._registries: weakref.WeakValueDictionary[int, MemoryRegistry] = weakref.WeakValueDictionary()
 
@@ -49,6 +50,7 @@ class MemoryStore:
             entry.cancel_timer()
         if forget:
             self._entries.clear()
+            self._by_service.clear()  # views that were published keep their content
         for registry in self._registries.values():
             registry.problem = self._stopped
 
@@ -87,6 +89,7 @@ class MemoryStore:
         if before is not None:
             before.cancel_timer()
         self._entries[registration.key] = _Entry(registration, owner)
+        self._by_service.setdefault(registration.service, {})[registration.key] = registration
         self._start_lease(registration.key)
         if before is None or before.registration != registration:
             self._notify(registration.service)
@@ -115,17 +118,17 @@ class MemoryStore:
 
     def registrations(self, service: str) -> frozenset[Registration] | None:
         """All registrations of a service; None while stopped."""
-        if not self._is_reachable():
-            return None
-        return frozenset(
-            entry.registration for entry in self._entries.values() if entry.registration.service == service
-        )
+        view = self._view(service)
+        return None if view is None else frozenset(view)
+
+    def _view(self, service: str) -> Iterable[Registration] | None:
+        return self._by_service.get(service, {}).values() if self._is_reachable() else None
 
     def services(self) -> frozenset[str]:
         """All services that have a registration. Raises RpcError UNAVAILABLE while stopped."""
         if not self._is_reachable():
             self._refuse()
-        return frozenset(entry.registration.service for entry in self._entries.values())
+        return frozenset(self._by_service)
 
     def _is_reachable(self) -> bool:
         """Whether a request gets through: not while stopped, and not from a simulated host that has lost its power."""
@@ -146,7 +149,11 @@ class MemoryStore:
     def _remove(self, key: str) -> None:
         entry = self._entries.pop(key)
         entry.cancel_timer()
-        self._notify(entry.registration.service)
+        service = entry.registration.service
+        del self._by_service[service][key]
+        if not self._by_service[service]:
+            del self._by_service[service]
+        self._notify(service)
 
     def _notify(self, service: str) -> None:
         for registry in [*self._registries.values()]:
@@ -241,18 +248,20 @@ class MemoryRegistry:
 
     def refresh(self, service: str | None = None) -> None:
         """Publish the store's registrations of a service, or of all, to the watchers."""
-        for watched in self._hub.watched():
-            if service is None or watched == service:
+        if service is None:
+            for watched in self._hub.watched():
                 self._publish(watched)
+        elif self._hub.is_watched(service):
+            self._publish(service)
 
     def _forget(self, service: str) -> None:
         self._hub.forget(service)
 
     def _publish(self, service: str) -> None:
         self._remember_context()
-        found = self.store.registrations(service)
-        if found is not None:
-            self._hub.publish(service, found)
+        view = self.store._view(service)
+        if view is not None:
+            self._hub.publish_view(service, view)
 
     def _remember_context(self) -> None:
         if self._context is None:

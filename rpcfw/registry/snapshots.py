@@ -45,6 +45,7 @@ class SnapshotHub:
         self._last = last
         self._limit = limit
         self._known: dict[str, frozenset[Registration]] = {}
+        self._views: dict[str, Iterable[Registration]] = {}
         self._watchers: dict[str, int] = {}
         self._notifier = KeyedNotifier()
         self._too_many: set[str] = set()
@@ -59,27 +60,41 @@ class SnapshotHub:
         """
         if self.closed:
             return
+        self._views.pop(service, None)
         snapshot = self._bounded(service, frozenset(registrations))
         if self._known.get(service) == snapshot:
             return
         self._known[service] = snapshot
         self._notifier.notify(service)
 
+    def publish_view(self, service: str, view: Iterable[Registration]) -> None:
+        """Publish a live view of a service's registrations. It is copied only when a watcher needs a snapshot."""
+        if not self.closed:
+            self._views[service] = view
+            self._notifier.notify(service)
+
     def known(self, service: str) -> frozenset[Registration] | None:
         """What was published last for a service; None when nothing was, which is not the same as an empty set."""
+        if service in self._views:
+            self._known[service] = self._bounded(service, frozenset(self._views.pop(service)))
         return self._known.get(service)
 
     def services(self) -> frozenset[str]:
         """The services that have a registration."""
-        return frozenset(service for service, snapshot in self._known.items() if snapshot)
+        return frozenset(filter(self.known, [*self._known, *self._views]))
 
     def watched(self) -> tuple[str, ...]:
         """The services that are being watched, in the order in which their watches began."""
         return tuple(self._watchers)
 
+    def is_watched(self, service: str) -> bool:
+        """Return whether a service has a watcher."""
+        return service in self._watchers
+
     def forget(self, service: str) -> None:
         """Drop what is known of a service. Its next watcher waits for the next `publish`."""
         self._known.pop(service, None)
+        self._views.pop(service, None)
         self._too_many.discard(service)
 
     def close(self) -> None:
@@ -87,6 +102,7 @@ class SnapshotHub:
         self.closed = True
         self._notifier.notify_all()
         self._known.clear()
+        self._views.clear()
 
     # ------------------------------------------------------------------------------------ for the watchers
 
@@ -100,7 +116,7 @@ class SnapshotHub:
             if self._watchers[service] == 1 and self._first is not None:
                 self._first(service)
             while not self.closed:
-                known = self._known.get(service)
+                known = self.known(service)
                 if known is None or known == seen:
                     await self._notifier.next_change(service)
                     continue

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import random
 from collections.abc import Callable
 
@@ -36,6 +37,8 @@ CHECK_S = 10.0
 """Interval at which the range is read beside the watch. A watch that dies silently is noticed within it."""
 _CHECK_AFTER_BREAK_S = 2.0
 """After a lost connection the range is read after a random time up to this, so that clients do not all read at once."""
+_GAP_S = 0.05
+"""The shortest time between two snapshots, so that a burst of changes does not copy all registrations for each one."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -79,6 +82,9 @@ class EtcdFollower:
         self._to_read = True
         """The range has to be read before the watch can start or resume."""
         self._check_at = 0.0
+        self._published_at = -math.inf
+        self._publish_at = math.inf
+        """When the changes since the last snapshot are due; infinite if there are none."""
         self._fault = ""
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
@@ -102,6 +108,8 @@ class EtcdFollower:
                         if not self._apply(message):
                             break
             except StoreUnavailable as error:
+                if self._publish_at < math.inf:
+                    self._publish_all()
                 report(str(error))
                 await asyncio.sleep(backoff.next_s())
             except Exception as error:  # a bug here must not end the watch
@@ -118,7 +126,7 @@ class EtcdFollower:
         while True:
             try:
                 async with asyncio.timeout_at(
-                    min([self._check_at, *(lost.until for lost in self._lost.values())])
+                    min([self._check_at, self._publish_at, *(lost.until for lost in self._lost.values())])
                 ):
                     return await stream.next()
             except TimeoutError:
@@ -182,7 +190,9 @@ class EtcdFollower:
         if new_events:
             # A message has whole revisions, but its header may be ahead of the events that have been sent.
             self._head = msgspec.structs.replace(message.header, revision=new_events[-1].kv.mod_revision)
-            self._publish_all()
+            self._publish_at = self._published_at + _GAP_S
+            if asyncio.get_running_loop().time() >= self._publish_at:
+                self._publish_all()
         return True
 
     def _put(self, entry: KeyValue) -> None:
@@ -194,5 +204,6 @@ class EtcdFollower:
             self._known[entry.key] = registration
 
     def _publish_all(self) -> None:
+        self._published_at, self._publish_at = asyncio.get_running_loop().time(), math.inf
         lost = {key: lost.registration for key, lost in self._lost.items()}
         self._publish(frozenset({**lost, **self._known}.values()))

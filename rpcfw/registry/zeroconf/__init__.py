@@ -285,6 +285,7 @@ class ZeroconfRegistry:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await self._updated.wait()  # a new registration may expire earlier
+                        await asyncio.sleep(_SHORTEST_WAIT_S)  # scan the cache once for a burst of packets
                 continue
             await asyncio.sleep(max(expiry - now, _SHORTEST_WAIT_S))
             self._publish(self._cache.expire(loop.time()))
