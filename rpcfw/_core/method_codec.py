@@ -65,7 +65,7 @@ class MethodCodec:
             self.arguments.encode if self.stream_index is None else self._encode_without_stream
         )
         streamed = spec.stream_parameter
-        self.items_in: Plan | None = plan_of_items(streamed.type) if streamed else None
+        self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
         self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None
         self.errors: dict[str, ErrorCodec] = {raised.__name__: ErrorCodec(raised) for raised in spec.raises}
 
@@ -120,7 +120,7 @@ class ErrorCodec:
             fields = [field for field in dataclasses.fields(error) if field.init]
             self._names = tuple(field.name for field in fields)
             self._plan = plan_of_arguments(
-                error.__name__, [(f.name, hints[f.name], _default(f)) for f in fields], REQUIRED
+                error.__name__, [(f.name, hints[f.name], _default(f)) for f in fields], REQUIRED, reveal=False
             )
 
     def encode(self, error: Exception) -> bytes:

@@ -1,7 +1,7 @@
 """Encoding typed values to bytes and decoding them, with one plan for each declared type."""
 
 from rpcfw._core.codec.containers import GUARDED_BYTES
-from rpcfw._core.codec.encoders import Buffer, Encoded, encode_value
+from rpcfw._core.codec.encoders import Buffer, Encoded, encode_revealing, encode_value
 from rpcfw._core.codec.plan import (
     ArgumentsPlan,
     Plan,
@@ -20,6 +20,7 @@ __all__ = [
     "Encoded",
     "MessageError",
     "Plan",
+    "encode_revealing",
     "encode_value",
     "fitting_items",
     "plan_of",

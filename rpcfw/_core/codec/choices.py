@@ -13,7 +13,7 @@ _MOST_SHOWN = 12
 
 def choices_at(declared: Any, path: Sequence[str | int]) -> str:
     """The values that are allowed at a path, as in "; it must be 'red' or 'blue'"; empty if any value of a type is."""
-    values = [value for part in _types_at(bare(declared), path) for value in _choices(part)]
+    values = [value for part in types_at(bare(declared), path) for value in _choices(part)]
     if not values:
         return ""
     shown = [repr(value) for value in values[:_MOST_SHOWN]]
@@ -24,7 +24,7 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
 def class_at(declared: Any, path: Sequence[str | int]) -> str:
     """The name of the class that is declared at a path; empty if there is none, or more than one."""
-    names = {part.__name__ for part in _types_at(bare(declared), path) if _is_class_of_user(part)}
+    names = {part.__name__ for part in types_at(bare(declared), path) if _is_class_of_user(part)}
     return names.pop() if len(names) == 1 else ""
 
 
@@ -42,10 +42,11 @@ def _choices(declared: Any) -> Sequence[Any]:
     return get_args(declared) if get_origin(declared) is Literal else ()
 
 
-def _types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
+def types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
+    """Yield the types that are declared at a path, with each member of a union separately."""
     if is_union(declared):
         for member in get_args(declared):
-            yield from _types_at(bare(member), path)
+            yield from types_at(bare(member), path)
         return
     if not path:
         yield declared
@@ -53,12 +54,13 @@ def _types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
     step, rest = path[0], path[1:]
     arguments = get_args(declared)
     if sort_of(get_origin(declared) or declared):
-        for place, field in enumerate(fields_of(declared)):
+        is_tagged = getattr(getattr(declared, "__struct_config__", None), "tag", None) is not None
+        for place, field in enumerate(fields_of(declared), start=is_tagged):
             if step in (field.name, place):
-                yield from _types_at(bare(field.type), rest)
+                yield from types_at(bare(field.type), rest)
     elif get_origin(declared) is tuple and Ellipsis not in arguments:
         if isinstance(step, int) and step < len(arguments):
-            yield from _types_at(bare(arguments[step]), rest)
+            yield from types_at(bare(arguments[step]), rest)
     elif arguments:
         item = arguments[0] if arguments[-1] is Ellipsis else arguments[-1]
-        yield from _types_at(bare(item), rest)
+        yield from types_at(bare(item), rest)

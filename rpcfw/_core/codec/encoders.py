@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.models import pack_foreign
+from rpcfw._core.codec.models import pack_foreign, pack_revealing
 from rpcfw._core.codec.projection import holds_messages, projection_of, reduced
 from rpcfw._core.speedups.choice import records
 
@@ -26,15 +26,20 @@ LARGE_BYTES = 64 * 1024
 
 ENCODER = msgspec.msgpack.Encoder(enc_hook=pack_foreign)
 encode_value: Callable[[Any], bytes] = ENCODER.encode
+encode_revealing: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
+"""Encodes arguments. Unlike `encode_value`, it sends the values of secrets."""
 _UNKNOWN = object()
 
 
-def encoder_of(declared: Any, check: Callable[[bytes], object]) -> Callable[[Any], bytes]:
+def encoder_of(
+    declared: Any, check: Callable[[bytes], object], encode_value: Callable[[Any], bytes]
+) -> Callable[[Any], bytes]:
     """Make the encoder for a declared type.
 
     Args:
         declared: the type.
         check: raises an error if a receiver would refuse a message.
+        encode_value: encodes a value that needs no reduction.
     """
     projection = projection_of(declared)
     if projection.is_open:
@@ -127,7 +132,7 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
 
 
 def vectored(
-    names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded]
+    names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded], encode_value: Callable[[Any], bytes]
 ) -> Callable[[tuple[Any, ...]], Encoded]:
     """Encode large bytes arguments without copying them.
 

@@ -16,7 +16,8 @@ from typing import Any, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.structure import Sort, is_union, parts_of, sort_of
+from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_foreign
+from rpcfw._core.codec.structure import AnyInstance, Sort, fields_of, is_union, parts_of, remembered, sort_of
 from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, rebuilt, set_annotations
 from rpcfw._core.hints import parts_of as parts_in
 
@@ -25,13 +26,6 @@ _MOST_SPELLED_OUT = 64
 _READ_BY_MSGSPEC: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
 
 Hook = Callable[[Any, Any], Any]
-
-
-class AnyInstance(type):
-    """Makes every value an instance, for placeholder classes whose values are checked elsewhere."""
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return True
 
 
 class Deeper(metaclass=AnyInstance):
@@ -43,8 +37,24 @@ class Deeper(metaclass=AnyInstance):
     declared: Any
 
 
+class Adapted(metaclass=AnyInstance):
+    """Placeholder for a type that pydantic reads. It has a validator, so the hook treats it as a model."""
+
+    __pydantic_validator__: Any
+    declared: Any
+
+
+@remembered
+def adapted(declared: Any) -> Any:
+    """Return the placeholder for a type. Raises TypeError if pydantic does not support the type."""
+    known = {"__pydantic_validator__": adapter_of(declared).validator, "declared": declared}
+    return type("Adapted", (Adapted,), known)
+
+
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Replace the aliases in a type. `around` are the aliases that are being expanded."""
+    """Replace aliases and the types that only pydantic reads. `around` are the aliases being expanded."""
+    if is_foreign(declared):
+        return adapted(declared)
     if is_alias(declared):
         if around.count(declared) >= _levels_of(declared):
             return _deeper(declared)
@@ -113,11 +123,15 @@ def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
 
 def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
     """Make msgspec's decoder for a type, which may contain aliases, also in the fields of classes."""
-    try:
-        return msgspec.msgpack.Decoder(declared, dec_hook=hook)
-    except (TypeError, RecursionError):  # msgspec does not know the alias, or it is recursive
-        with _without_aliases(declared):
-            return msgspec.msgpack.Decoder(expanded(declared), dec_hook=hook)
+    # the Structs for the arguments of different methods often share the types of their fields
+    parts = [field.type for field in fields_of(declared)] if sort_of(declared) == "struct" else [declared]
+    if not any(map(holds_foreign, parts)):
+        with contextlib.suppress(
+            TypeError, RecursionError
+        ):  # msgspec does not know an alias, or it is recursive
+            return msgspec.msgpack.Decoder(declared, dec_hook=hook)
+    with _without_aliases(declared):
+        return msgspec.msgpack.Decoder(expanded(declared), dec_hook=hook)
 
 
 _replacing = threading.Lock()

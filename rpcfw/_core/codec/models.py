@@ -2,42 +2,87 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
-from collections.abc import Callable, Iterator
-from typing import Any, get_args
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
+from rpcfw._core.codec.foreign import is_encoded, is_secret, mask_of, nested_types, writer_of
 from rpcfw._core.codec.plain import converter_of
-from rpcfw._core.codec.structure import is_native
+from rpcfw._core.codec.structure import is_native, sort_of
+from rpcfw._core.codec.unset import marked_name, with_marks
 from rpcfw._core.speedups.choice import records
 
 _MISSING = object()
 _MOST_KNOWN = 4096
-_unconverted: dict[type, tuple[str, ...]] = {}
-"""The fields of models whose values are all sent unchanged."""
+_unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...]]] = {}
+"""The fields of models whose values are all sent unchanged: their names, and their keys if they are unset."""
 
 
-def _pack(value: Any) -> Any:
-    cls: Any = type(value)
-    return _packer(cls)(value)
+def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    @functools.lru_cache(maxsize=_MOST_KNOWN)
+    def packer(cls: Any) -> Callable[[Any], Any]:
+        if hasattr(cls, "__pydantic_decorators__"):
+            pack = packer_of(cls)
+            is_root = getattr(cls, "__pydantic_root_model__", False)
+            return pack if is_root else lambda value: with_marks(value, pack(value))
+        convert = write_secret if is_secret(cls) else converter_of(cls) or writer_of(cls)
+        if convert is None:
+            name = f"{cls.__module__}.{cls.__qualname__}"
+            raise NotImplementedError(f"objects of type {name} cannot be serialized")
+        return convert
+
+    def pack_any(value: Any) -> Any:
+        cls: Any = type(value)
+        return packer(cls)(value)
+
+    return pack_any if records is None else functools.partial(records.fields_of_model, _unconverted, pack_any)
 
 
-pack_foreign: Callable[[Any], Any] = (
-    _pack if records is None else functools.partial(records.fields_of_model, _unconverted, _pack)
-)
+pack_foreign = _hook(mask_of)
 """msgspec's hook for objects that it does not know.
 
-Models become maps of their fields, and values such as numpy scalars become built-in ones. Anything else is refused.
+Models become maps of their fields, and values such as numpy scalars become built-in ones. Secrets are masked. Anything
+else is rejected.
 """
+pack_revealing = _hook(lambda secret: secret.get_secret_value())
+"""The hook for arguments. It differs from `pack_foreign` in that it sends the values of secrets."""
 
 
-@functools.lru_cache(maxsize=_MOST_KNOWN)
-def _packer(cls: Any) -> Callable[[Any], Any]:
-    if hasattr(cls, "__pydantic_decorators__"):
-        return packer_of(cls)
-    convert = converter_of(cls)
-    if convert is None:
-        raise NotImplementedError(f"objects of type {cls.__module__}.{cls.__qualname__} cannot be serialized")
-    return convert
+def dump(serializer: Any, value: Any, **options: Any) -> Any:
+    """Serialize a value with pydantic, so that pydantic can validate it again. Secrets are left to the hook."""
+    return _restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), False)
+
+
+def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
+    """Put back what pydantic's serialization loses: the secrets that it has masked, and the marks of unset fields."""
+    cls = type(original)
+    if isinstance(dumped, str):
+        is_masked = hasattr(cls, "get_secret_value") and is_secret(cls) and dumped == mask_of(original)
+        if is_masked:
+            return original
+    if getattr(cls, "__pydantic_root_model__", False):
+        return _restore(original.root, dumped)
+    if isinstance(dumped, list | tuple):
+        if isinstance(original, Collection) and len(original) == len(dumped):
+            return list(map(_restore, original, dumped))
+    elif isinstance(dumped, dict):
+        if isinstance(original, Mapping):
+            return _restore_entries(original, dumped)
+        if sort_of(cls) == "model" or dataclasses.is_dataclass(cls):
+            fields = {name: _restore(getattr(original, str(name), None), dumped[name]) for name in dumped}
+            return with_marks(original, fields) if marks and sort_of(cls) == "model" else fields
+    return dumped
+
+
+def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dict[Any, Any]:
+    if original and is_secret(type(next(iter(original)))):  # masked keys are all equal, so entries were lost
+        return dict(original)
+    if dumped.keys() <= original.keys():
+        return {key: _restore(original[key], part) for key, part in dumped.items()}
+    if len(original) == len(dumped):  # the keys were converted to text
+        return dict(zip(dumped, map(_restore, original.values(), dumped.values()), strict=True))
+    return dumped
 
 
 @functools.lru_cache(maxsize=_MOST_KNOWN)
@@ -47,20 +92,21 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
     Values that msgpack supports are not converted. pydantic converts all others, as for JSON.
     """
     decorators = model.__pydantic_decorators__
-    serialize = model.__pydantic_serializer__.to_python
+    serialize = functools.partial(dump, model.__pydantic_serializer__)
     if decorators.model_serializers:
         (serializer,) = decorators.model_serializers.values()
-        return functools.partial(serialize, mode=_mode(serializer.info.when_used), by_alias=False)
-    if getattr(model, "__pydantic_root_model__", False):
-        return lambda value: value.root
+        return functools.partial(serialize, mode=_mode(serializer.info.when_used))
     written = written_fields(model)
+    if getattr(model, "__pydantic_root_model__", False):
+        return functools.partial(serialize, mode=written["root"]) if written else lambda value: value.root
     as_they_are = {
         name: None for name in model.model_fields if name not in written
     }  # in the order of the fields
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
+    customized = {name for name in written if _custom_mode(model, name) or _is_conditional(model, name)}
     keeps_more = model.model_config.get("extra") == "allow"
     if not groups and not keeps_more and len(_unconverted) < _MOST_KNOWN:
-        _unconverted[model] = tuple(model.model_fields)
+        _unconverted[model] = tuple(model.model_fields), tuple(map(marked_name, model.model_fields))
 
     def pack(value: Any) -> Any:
         state = value.__dict__
@@ -73,7 +119,10 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
             if field is not _MISSING:
                 packed[name] = field
         for mode, names in groups:
-            packed |= serialize(value, mode=mode, include=names, by_alias=False)
+            # pydantic does not validate defaults, so they need not fit the field's serializer
+            unset = names - value.__pydantic_fields_set__ - customized
+            empty = {name: None for name in unset if state.get(name, _MISSING) is None}
+            packed |= empty | serialize(value, mode=mode, include=names - empty.keys(), warnings=not unset)
         return {**packed, **(value.__pydantic_extra__ or {})} if keeps_more else packed
 
     return pack
@@ -87,20 +136,38 @@ def written_fields(model: Any) -> dict[str, str]:
 def _written(model: Any, name: str) -> str:
     """The serialization mode of a field; empty if its value is sent unchanged."""
     info = model.model_fields[name]
+    if mode := _custom_mode(model, name):
+        return mode
+    if _is_conditional(model, name) or not is_native(info.annotation):
+        return "json"
+    declared = info.rebuild_annotation()
+    if any(map(is_encoded, nested_types(declared, ()))):
+        return mode_of_encoded(declared)
+    return ""
+
+
+def mode_of_encoded(declared: Any) -> str:
+    """Return the serialization mode for an encoded type. JSON is used only if necessary, because it has no binary."""
+    notes = (note for part in nested_types(declared, ()) for note in getattr(part, "__metadata__", ()))
+    is_import = any(type(note).__name__ == "ImportString" for note in notes)
+    return "python" if is_native(declared) and not is_import else "json"
+
+
+def _is_conditional(model: Any, name: str) -> bool:
+    return getattr(model.model_fields[name], "exclude_if", None) is not None
+
+
+def _custom_mode(model: Any, name: str) -> str:
+    """The mode of a field's own serializer; empty if it has none."""
     for serializer in model.__pydantic_decorators__.field_serializers.values():
         if name in serializer.info.fields or "*" in serializer.info.fields:
             return _mode(serializer.info.when_used)
-    for note in (*info.metadata, *_notes(info.annotation)):
-        if hasattr(note, "when_used"):
-            return _mode(note.when_used)
-    return "" if getattr(info, "exclude_if", None) is None and is_native(info.annotation) else "json"
+    for part in nested_types(model.model_fields[name].rebuild_annotation(), ()):
+        for note in getattr(part, "__metadata__", ()):
+            if hasattr(note, "when_used"):
+                return _mode(note.when_used)
+    return ""
 
 
 def _mode(when_used: str) -> str:
     return "json" if when_used.startswith("json") else "python"
-
-
-def _notes(declared: Any) -> Iterator[Any]:
-    yield from getattr(declared, "__metadata__", ())
-    for part in get_args(declared):
-        yield from _notes(part)

@@ -13,10 +13,11 @@ import dataclasses
 import enum
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.choices import types_at
 from rpcfw._core.codec.containers import (
     GUARDED_BYTES,
     check_containers,
@@ -28,16 +29,26 @@ from rpcfw._core.codec.encoders import (
     Buffer,
     Encoded,
     bytes_encoder,
+    encode_revealing,
     encode_value,
     encoder_of,
     reducer_of,
     vectored,
 )
-from rpcfw._core.codec.expansion import decoder_of
+from rpcfw._core.codec.expansion import Hook, decoder_of
+from rpcfw._core.codec.foreign import holds_secrets
 from rpcfw._core.codec.problems import MessageError, explain_decoding, explain_encoding
 from rpcfw._core.codec.records import quick_decoder
 from rpcfw._core.codec.rules import rules_of
-from rpcfw._core.codec.validators import decodable, unpack_foreign, validator_of
+from rpcfw._core.codec.structure import LISTS, bare, parts_of, sort_of
+from rpcfw._core.codec.unset import expose_marks, find_mark, without_marks
+from rpcfw._core.codec.validators import (
+    decodable,
+    unpack_foreign,
+    unpack_marked,
+    validator_of,
+)
+from rpcfw._core.hints import MAPS
 from rpcfw._core.speedups.choice import records
 
 _BINARY_HEAD_BYTES = 5
@@ -89,16 +100,19 @@ class Plan:
         return explain_decoding(error, data, self.decode, self.read or self.type)
 
 
-def plan_of(declared: Any) -> Plan:
-    """The plan of a declared type. Raises TypeError, with the reason, if the type cannot be serialized."""
+def plan_of(declared: Any, *, reveal: bool = False) -> Plan:
+    """The plan of a declared type. Raises TypeError, with the reason, if the type cannot be serialized.
+
+    Secrets are masked unless `reveal` is true.
+    """
     try:
         hash(declared)
     except TypeError:  # not hashable, because the metadata of an Annotated may be any object
-        return _make_plan(declared)
-    return _known_plan(declared)
+        return _make_plan(declared, reveal)
+    return _known_plan(declared, reveal)
 
 
-def _make_plan(declared: Any) -> Plan:
+def _make_plan(declared: Any, reveal: bool) -> Plan:
     decode, decode_small = _decoders(declared)
 
     def check(data: bytes) -> None:
@@ -107,17 +121,17 @@ def _make_plan(declared: Any) -> Plan:
         except Exception as error:
             raise explain_decoding(error, data, decode, declared) from None
 
-    encode = encoder_of(declared, check)
+    encode = encoder_of(declared, check, encode_revealing if reveal else encode_value)
     return Plan(declared, bytes_encoder(encode) if declared is bytes else encode, decode, decode_small)
 
 
 _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
 
 
-def plan_of_items(item: Any) -> Plan:
+def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     """The plan for a stream: encodes single items, and decodes arrays of items."""
     batch = plan_of(list[item])
-    encode = encode_value if item is bytes else plan_of(item).encode  # as one buffer
+    encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode  # as one buffer
     return Plan(item, encode, batch.decode, batch.decode_small, list[item])
 
 
@@ -130,38 +144,45 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
     return items
 
 
-def plan_of_arguments(name: str, fields: Sequence[tuple[str, Any, Any]], required: Any) -> ArgumentsPlan:
+def plan_of_arguments(
+    name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, *, reveal: bool = True
+) -> ArgumentsPlan:
     """The plan for a call's arguments, which are a tuple in Python and a map with names on the wire.
 
     Args:
         name: the name for errors.
         fields: name, declared type and default of each argument.
         required: the value that stands for no default.
+        reveal: whether the values of secrets are sent.
     """
     if not all(default is required or isinstance(default, _UNCHANGING) for _, _, default in fields):
-        return _make_arguments_plan(name, fields, required)
+        return _make_arguments_plan(name, fields, required, reveal)
     exactly: tuple[Any, ...] = tuple(
         (field, declared, type(default), default) for field, declared, default in fields
     )
     try:
         hash(exactly)
     except TypeError:  # not hashable, because the metadata of an Annotated may be any object
-        return _make_arguments_plan(name, fields, required)
-    return _known_arguments_plan(exactly, required)
+        return _make_arguments_plan(name, fields, required, reveal)
+    return _known_arguments_plan(exactly, required, reveal)
 
 
 @functools.lru_cache(maxsize=4096)
-def _known_arguments_plan(fields: tuple[tuple[str, Any, type, Any], ...], required: Any) -> ArgumentsPlan:
+def _known_arguments_plan(
+    fields: tuple[tuple[str, Any, type, Any], ...], required: Any, reveal: bool
+) -> ArgumentsPlan:
     """One plan for all methods with the same parameters.
 
     The types of defaults are compared too, because 1 equals True.
     """
     return _make_arguments_plan(
-        "arguments", [(name, declared, default) for name, declared, _, default in fields], required
+        "arguments", [(name, declared, default) for name, declared, _, default in fields], required, reveal
     )
 
 
-def _make_arguments_plan(name: str, fields: Sequence[tuple[str, Any, Any]], required: Any) -> ArgumentsPlan:
+def _make_arguments_plan(
+    name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, reveal: bool
+) -> ArgumentsPlan:
     specs: list[tuple[str, Any, Any]] = []
     for field, declared, default in fields:
         specs.append(
@@ -172,20 +193,21 @@ def _make_arguments_plan(name: str, fields: Sequence[tuple[str, Any, Any]], requ
     record = msgspec.defstruct(name, specs, frozen=True, kw_only=not in_order)
     names = tuple(field for field, _, _ in fields)
     decode, decode_record = _decoders(record, [spec[1] for spec in specs])
+    write = encode_revealing if reveal else encode_value
 
     def encode_in_order(values: tuple[Any, ...]) -> Encoded:
-        return encode_value(record(*values))
+        return write(record(*values))
 
     def encode_by_name(values: tuple[Any, ...]) -> Encoded:
-        return encode_value(dict(zip(names, values, strict=True)))
+        return write(dict(zip(names, values, strict=True)))
 
     encode: Callable[[tuple[Any, ...]], Encoded] = encode_in_order if in_order else encode_by_name
     if in_order and records is not None:
-        encode = functools.partial(records.encode_arguments, record, encode_value)
+        encode = functools.partial(records.encode_arguments, record, write)
     binaries = [(encode_value(name), place) for place, name in enumerate(names) if fields[place][1] is bytes]
     binaries.sort(key=lambda binary: -len(binary[0]))
     if binaries:
-        encode = vectored(names, encode)
+        encode = vectored(names, encode, write)
     reduce = reducer_of([(field, declared) for field, declared, _ in fields])
     if reduce is not None:
         encode = _after(reduce, encode)
@@ -252,13 +274,17 @@ def _decoders(
 
     `parts` are the field types of a class that was made for one method.
     """
-    decode = _model_decoder(declared) or _msgspec_decoder(declared)
+    decode = _model_decoder(declared) or _msgspec_decoder(declared, unpack_foreign)
     parts = parts or [declared]
+    if any(map(holds_models, parts)):
+        decode = _with_unset_fields(declared, parts, decode)
     rules = rules_of(declared) if any(map(rules_of, parts)) else None
     if rules is None:
         decode = quick_decoder(declared, decode)
     else:
         decode = _then(decode, rules)
+    if any(map(holds_secrets, parts)):
+        decode = _without_values_in_errors(declared, decode)
     if not any(map(holds_many, parts)):
         return decode, decode
 
@@ -276,8 +302,47 @@ def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Calla
     return lambda data: check(decode(data))
 
 
-def _msgspec_decoder(declared: Any) -> Callable[[Buffer], Any]:
-    return decoder_of(decodable(declared), unpack_foreign).decode
+def _with_unset_fields(
+    declared: Any, parts: Sequence[Any], decode: Callable[[Buffer], Any]
+) -> Callable[[Buffer], Any]:
+    """Extend a decoder to messages in which fields are marked as unset."""
+    decode_marked = _msgspec_decoder(declared, unpack_marked)
+    types = list(types_at(bare(decodable(declared)), []))
+    has_other_maps = any(map(_has_other_maps, parts))
+
+    def decode_any(data: Buffer) -> Any:
+        exposed = expose_marks(bytes(data)) if find_mark(data) else None
+        if exposed is None:
+            return decode(data)
+        if has_other_maps:  # the sender may have a model where the receiver declares something else
+            exposed = encode_value(without_marks(msgspec.msgpack.decode(exposed), types))
+        return decode_marked(exposed)
+
+    return decode_any
+
+
+def _has_other_maps(declared: Any) -> bool:
+    """Return whether a type accepts a map that is not part of a model."""
+    targets = [get_origin(part) or part for part in parts_of(declared)]
+    is_open = any(part in (*LISTS, tuple) for part in parts_of(declared))  # it has no item type
+    return is_open or any(cls in (Any, object, *MAPS) or sort_of(cls) not in ("", "model") for cls in targets)
+
+
+def _without_values_in_errors(declared: Any, decode: Callable[[Buffer], Any]) -> Callable[[Buffer], Any]:
+    """Wrap the decoder of a type with secrets, because the errors of msgspec and pydantic quote the message."""
+
+    def decode_quietly(data: Buffer) -> Any:
+        try:
+            return decode(data)
+        except Exception as error:
+            summary = explain_decoding(error, data, decode, declared).summary
+        raise MessageError(summary)  # outside of the handler, so that it has no context
+
+    return decode_quietly
+
+
+def _msgspec_decoder(declared: Any, hook: Hook) -> Callable[[Buffer], Any]:
+    return decoder_of(decodable(declared), hook).decode
 
 
 def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:

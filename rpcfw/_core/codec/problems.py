@@ -15,6 +15,7 @@ import msgspec
 
 from rpcfw._core.codec.choices import choices_at, class_at
 from rpcfw._core.codec.containers import ContainersError
+from rpcfw._core.codec.foreign import is_secret, writer_of
 from rpcfw._core.codec.plain import converter_of
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
@@ -135,7 +136,8 @@ def explain_encoding(error: Exception, value: Any) -> MessageError:
 
 
 def _as_empty(value: Any) -> Any:
-    if hasattr(type(value), "__pydantic_validator__") or converter_of(value.__class__):
+    cls = value.__class__
+    if hasattr(cls, "__pydantic_validator__") or converter_of(cls) or writer_of(cls) or is_secret(cls):
         return None
     raise NotImplementedError(f"objects of type {type(value).__qualname__} cannot be serialized")
 

@@ -13,6 +13,7 @@ from typing import Annotated, Any, NewType, NotRequired, Required, get_args, get
 from msgspec import UNSET
 from msgspec.structs import force_setattr
 
+from rpcfw._core.codec.foreign import is_foreign
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.structure import bare, fields_of, parts_of, remembered, sort_of
 from rpcfw._core.hints import aliased, is_alias, rebuilt
@@ -125,6 +126,8 @@ def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
 
     `around` are the aliases and classes that contain the type.
     """
+    if is_foreign(declared):  # pydantic has checked its rules when it read the value
+        return
     while isinstance(declared, NewType) or is_alias(declared):
         if declared in around:
             return
@@ -164,6 +167,8 @@ class _Instance:
 
 def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
     """Convert a type for pydantic, which does not support Structs or, before Python 3.12, the TypedDict of typing."""
+    if is_foreign(declared):
+        return Any
     while isinstance(declared, NewType):
         declared = declared.__supertype__
     if is_alias(declared):

@@ -11,12 +11,11 @@ import decimal
 import enum
 import functools
 import types
-import typing
 import uuid
 from collections.abc import Callable, Container, Iterator
 from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
-from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, class_hints, is_alias
+from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, aliased, class_hints, is_alias, is_typed_dict
 
 SCALARS: dict[Any, tuple[type, ...]] = {
     type(None): (type(None),),
@@ -52,6 +51,16 @@ class Field:
     type: Any
 
 
+class AnyInstance(type):
+    """Makes every value an instance, for placeholder classes whose values are checked elsewhere."""
+
+    declared: Any
+    """The type that the placeholder replaces."""
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True
+
+
 def bare(declared: Any) -> Any:
     """Remove annotations and qualifiers, and replace aliases and NewTypes by their definitions."""
     while True:
@@ -78,7 +87,7 @@ def sort_of(cls: Any) -> Sort:
         return "dataclass"
     if hasattr(cls, "__pydantic_validator__"):
         return "model"
-    if typing.is_typeddict(cls):
+    if is_typed_dict(cls):
         return "typed dict"
     return "named tuple" if issubclass(cls, tuple) and hasattr(cls, "_fields") else ""
 

@@ -8,13 +8,24 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, get_args, get_origin
 
 import msgspec
 
-from rpcfw._core.codec.expansion import AnyInstance, Deeper, read_deeper
-from rpcfw._core.codec.structure import fields_of, is_native, is_union, parts_of, remembered, sort_of
+from rpcfw._core.codec.expansion import Adapted, Deeper, adapted, read_deeper
+from rpcfw._core.codec.foreign import adapter_of, holds_foreign, is_encoded, nested_types
+from rpcfw._core.codec.inputs import Aliases, UnsetFields, needs_aliases, nested_schemas
+from rpcfw._core.codec.models import pack_revealing
+from rpcfw._core.codec.structure import (
+    AnyInstance,
+    fields_of,
+    is_native,
+    is_union,
+    parts_of,
+    remembered,
+    sort_of,
+)
 
 Validate = Callable[[Any], Any]
 
@@ -31,37 +42,57 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
     return validate(value)
 
 
+def unpack_marked(declared: Any, value: Any) -> Any:
+    """msgspec's hook for a message in which the names of unset fields have a prefix."""
+    if isinstance(declared, type) and issubclass(declared, Deeper):
+        return read_deeper(declared, value, unpack_marked)
+    validate = _marked_validator_of(declared)
+    return unpack_foreign(declared, value) if validate is None else validate(value)
+
+
+@functools.lru_cache(maxsize=4096)
+def _marked_validator_of(declared: Any) -> Validate | None:
+    validate = validator_of(declared)
+    return None if validate is None else UnsetFields(_core_schema(declared), validate, _encode)
+
+
+_encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
+
+
 @functools.lru_cache(maxsize=4096)
 def validator_of(declared: Any) -> Validate | None:
     """The function that makes a model from a plain value, by field names; None if the type is no model."""
     validator = getattr(declared, "__pydantic_validator__", None)
     if validator is None:
         return None
-    validate = functools.partial(validator.validate_python, by_alias=False, by_name=True)
-    if isinstance(declared, type) and issubclass(declared, _Adapted):
-        return validate if not declared.is_strict else _also_as_json(validator)
-    return _after_conversion(declared, validate) if _is_strict(_core_schema(declared)) else validate
+    schema = _core_schema(declared)
+    if issubclass(get_origin(declared) or declared, Adapted):
+        return _by_name(validator, schema, also_as_json=_is_strict(schema))
+    validate = _by_name(validator, schema)
+    return _after_conversion(declared, validate) if _is_strict(schema) else validate
+
+
+def _by_name(validator: Any, schema: Any, *, also_as_json: bool = False, **options: Any) -> Validate:
+    """Make the function that validates a plain value whose keys are the names of fields."""
+    rename = Aliases(schema) if needs_aliases(schema) else None
+    if rename is None:
+        options |= {"by_alias": False, "by_name": True}
+    validate: Validate = functools.partial(validator.validate_python, **options)
+    if also_as_json:
+        validate = _also_as_json(validate, functools.partial(validator.validate_json, **options))
+    return validate if rename is None else lambda value: validate(rename(value))
 
 
 # ------------------------------------------------------------------------------------------------ strict models
 
 
 def _core_schema(declared: Any) -> Any:
-    from pydantic import TypeAdapter
-
-    return TypeAdapter(declared).core_schema
+    return adapter_of(declared.declared if isinstance(declared, AnyInstance) else declared).core_schema
 
 
 def _is_strict(schema: Any) -> bool:
     """Whether any part of a core schema has the strict mode."""
-    if isinstance(schema, Mapping):
-        if schema.get("strict") is True or schema.get("config", {}).get("strict"):
-            return True
-        return any(_is_strict(part) for key, part in schema.items() if key not in _NO_SCHEMA)
-    return isinstance(schema, list | tuple) and any(map(_is_strict, schema))
-
-
-_NO_SCHEMA = ("config", "metadata", "serialization")
+    return any(part.get("strict") or part.get("config", {}).get("strict") for part in nested_schemas(schema))
 
 
 def _after_conversion(model: Any, validate: Validate) -> Validate:
@@ -70,11 +101,16 @@ def _after_conversion(model: Any, validate: Validate) -> Validate:
 
     A value that cannot be converted is passed on, so that pydantic reports the error.
     """
-    convert = {field.name: _converter(field.type) for field in fields_of(model)}
+    infos = getattr(model, "model_fields", {})
+    convert = {
+        field.name: _converter(field.type)
+        for field in fields_of(model)
+        if not (infos and any(map(is_encoded, nested_types(infos[field.name].rebuild_annotation(), ()))))
+    }
     is_root = getattr(model, "__pydantic_root_model__", False)
 
     def validate_converted(value: Any) -> Any:
-        if is_root:
+        if is_root and convert:
             return validate(convert["root"](value))
         if isinstance(value, dict):
             value = {name: convert[name](part) if name in convert else part for name, part in value.items()}
@@ -84,13 +120,15 @@ def _after_conversion(model: Any, validate: Validate) -> Validate:
 
 
 def _converter(declared: Any) -> Validate:
-    from pydantic import TypeAdapter, ValidationError
+    from pydantic import ValidationError
 
     read: Validate
-    if not is_native(declared):
-        read = functools.partial(TypeAdapter(declared).validate_python, strict=False)
+    if not is_native(declared) or holds_foreign(declared):
+        adapter = adapter_of(declared)
+        read = _by_name(adapter.validator, adapter.core_schema, strict=False)
     elif _joins_models(declared):
-        read = _also_as_json(TypeAdapter(declared).validator)
+        adapter = adapter_of(declared)
+        read = _by_name(adapter.validator, adapter.core_schema, also_as_json=True)
     else:
         read = functools.partial(msgspec.convert, type=declared, dec_hook=unpack_foreign)
 
@@ -103,17 +141,17 @@ def _converter(declared: Any) -> Validate:
     return convert
 
 
-def _also_as_json(validator: Any) -> Validate:
+def _also_as_json(validate_python: Validate, validate_json: Validate) -> Validate:
     """Validate a plain value. If that is refused, validate it as JSON, where strict mode accepts text for a date."""
     from pydantic import ValidationError
 
     def validate(value: Any) -> Any:
         try:
-            return validator.validate_python(value, by_alias=False, by_name=True)
+            return validate_python(value)
         except ValidationError:
             if _holds_binary(value):  # JSON does not support it
                 raise
-            return validator.validate_json(msgspec.json.encode(value), by_alias=False, by_name=True)
+            return validate_json(msgspec.json.encode(value))
 
     return validate
 
@@ -135,26 +173,11 @@ def decodable(declared: Any) -> Any:
     """
     if "pydantic" not in sys.modules or not _joins_models(declared):
         return declared
-    from pydantic import PydanticUserError, TypeAdapter
-
     try:
-        adapter: Any = TypeAdapter(declared)
-    except PydanticUserError as error:
-        raise TypeError(
-            f"{declared} holds a union of pydantic models, so pydantic must read all of it, and cannot: "
-            f"{str(error).splitlines()[0]}; make that part a dataclass or a model"
-        ) from error
-    known = {"__pydantic_validator__": adapter.validator, "is_strict": _is_strict(adapter.core_schema)}
-    return type("Adapted", (_Adapted,), known)
-
-
-class _Adapted(metaclass=AnyInstance):
-    """Base of the placeholders. Any value counts as an instance, because msgspec checks that after pydantic has
-    validated it.
-    """
-
-    __pydantic_validator__: Any
-    is_strict: bool
+        return adapted(declared)
+    except TypeError as error:
+        problem = str(error).replace("contains a pydantic type", "holds a union of pydantic models")
+        raise TypeError(problem) from error
 
 
 @remembered

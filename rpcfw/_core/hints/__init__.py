@@ -12,7 +12,7 @@ from rpcfw._core.hints.annotations import (
 )
 from rpcfw._core.hints.deferred import import_deferred
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation
-from rpcfw._core.hints.variables import Bindings, class_bindings, parts_of, rebuilt, substitute
+from rpcfw._core.hints.variables import Bindings, class_bindings, is_typed_dict, parts_of, rebuilt, substitute
 from rpcfw._core.hints.written import annotations_of, set_annotations, signature_of
 
 __all__ = [
@@ -30,6 +30,7 @@ __all__ = [
     "function_hints",
     "import_deferred",
     "is_alias",
+    "is_typed_dict",
     "namespace_of",
     "parts_of",
     "rebuilt",

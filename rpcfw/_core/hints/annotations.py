@@ -16,7 +16,7 @@ from types import FrameType, MappingProxyType
 from typing import Any, Final, get_origin
 
 from rpcfw._core.hints.scope import Namespace, Scope
-from rpcfw._core.hints.variables import Bindings, class_bindings, completed, substitute
+from rpcfw._core.hints.variables import Bindings, class_bindings, completed, is_typed_dict, substitute
 from rpcfw._core.hints.written import annotations_of, set_annotations
 
 NO_NAMES: Final[Namespace] = MappingProxyType({})
@@ -61,7 +61,7 @@ def class_hints(
         resolved = _resolve_own(definer, written, namespace)
         own = bindings.get(definer, {})
         hints |= {name: completed(substitute(hint, own)) for name, hint in resolved.items()}
-        if definer is not cls and typing.is_typeddict(cls) and own:
+        if definer is not cls and is_typed_dict(cls) and own:
             in_own_variables = class_bindings(cls, getattr(cls, "__parameters__", ()))[definer]
             _keep(cls, {name: substitute(hint, in_own_variables) for name, hint in resolved.items()})
     return hints
@@ -81,7 +81,7 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
 
 def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
     """The classes that define the fields of a class, each with its own annotations."""
-    if not typing.is_typeddict(cls):
+    if not is_typed_dict(cls):
         for definer in reversed(cls.__mro__):
             yield definer, annotations_of(definer)
         return
@@ -89,7 +89,7 @@ def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
     inherited: list[Mapping[str, Any]] = []
     for parent in cls.__dict__.get("__orig_bases__", ()):
         origin = get_origin(parent) or parent
-        if typing.is_typeddict(origin):
+        if is_typed_dict(origin):
             yield from _definitions(origin)
             inherited += [annotations_of(origin), _as_written.get(origin, {})]
     current = annotations_of(cls)

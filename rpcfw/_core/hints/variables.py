@@ -92,6 +92,11 @@ def _is_settled(key: _ByIdentity) -> bool:
     return get_origin(key.hint) is not collections.abc.Callable and all(map(is_settled, parts_of(key.hint)))
 
 
+def is_typed_dict(cls: Any) -> bool:
+    """Return whether a class is a TypedDict, also of typing_extensions, which pydantic requires on Python 3.11."""
+    return isinstance(cls, type) and issubclass(cls, dict) and hasattr(cls, "__required_keys__")
+
+
 def parts_of(hint: Any) -> tuple[Any, ...]:
     """The types in the brackets of a type, without the metadata of Annotated."""
     origin = get_origin(hint)

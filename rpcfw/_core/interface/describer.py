@@ -18,7 +18,7 @@ from rpcfw._core.interface.choices import describe_enum, describe_literal, with_
 from rpcfw._core.interface.constraints import constrained, constraints_in
 from rpcfw._core.interface.defaults import NotPlain, fits, plain
 from rpcfw._core.interface.kinds import KEYS, Schema, scalar_kind, without_annotations
-from rpcfw._core.interface.libraries import kind_in_model, rules_in_model
+from rpcfw._core.interface.libraries import kind_in_model, kind_of_pydantic, rules_in_model
 from rpcfw._core.interface.refusals import fix_for, full_label, label
 from rpcfw._core.interface.shape import Shape, UnfitMessage, shape_of
 from rpcfw._core.interface.spec import REQUIRED
@@ -56,7 +56,7 @@ class Describer:
             if problem:
                 raise InterfaceError(f"{_at(path)}{problem}")
         for path, default, schema in self._defaults:
-            if not fits(default, schema, self.definitions):
+            if not kind_in_model(type(default)) and not fits(default, schema, self.definitions):
                 fix = "write `| None` after the type" if default is None else "change one of the two"
                 raise InterfaceError(
                     f"{_at(path)}the default {default!r} does not fit the declared type; {fix}"
@@ -79,6 +79,8 @@ class Describer:
 
     def _describe(self, declared: Any, path: str) -> Schema:
         declared, metadata = without_annotations(declared)
+        if {type(note).__name__ for note in metadata} & {"ImportString", "PathType"}:  # pydantic's
+            return {"kind": "str"}
         if constraints := constraints_in(metadata):
             return self._constrained(declared, constraints, path)
         if kind := scalar_kind(declared):
@@ -103,7 +105,7 @@ class Describer:
             return self._map(arguments, path)
         if issubclass(target, enum.Enum):
             return describe_enum(target, _at(path))
-        if self._in_model and (kind := kind_in_model(target)):
+        if kind := kind_in_model(target) if self._in_model else kind_of_pydantic(target):
             return constrained({"kind": kind}, rules_in_model(target))
         return self._class(target, arguments, declared, path)
 
@@ -251,8 +253,7 @@ class Describer:
             described = self.describe(field.type, f"{root}.{field.name}")
             schema: Schema = {"name": field.name, "type": described, **describe_default(field.default)}
             fields.append({**schema, "may_be_absent": True} if field.may_be_absent else schema)
-            if not (self._in_model and kind_in_model(type(field.default))):
-                self._defaults.append((f"{root}.{field.name}", field.default, described))
+            self._defaults.append((f"{root}.{field.name}", field.default, described))
         self._expanding, self._around, self._in_model = outside
 
     def _name(self, cls: type, arguments: tuple[Any, ...]) -> str:

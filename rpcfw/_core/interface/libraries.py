@@ -23,6 +23,12 @@ _KINDS = {
     "_BaseUrl": "str",
     "_BaseMultiHostUrl": "str",
     "_SecretBase": "str",
+    "PaymentCardNumber": "str",
+    "ImportString": "str",
+    "Json": "str",
+    "IPvAnyAddress": "str",
+    "IPvAnyInterface": "str",
+    "IPvAnyNetwork": "str",
     "ByteSize": "int",
     "AwareDatetime": "datetime",
     "NaiveDatetime": "datetime",
@@ -38,6 +44,11 @@ def kind_in_model(declared: type) -> str | None:
     """The kind of value that a type is sent as within a model; None if it is no such type."""
     if issubclass(declared, TEXT_LIKE):
         return "str"
+    return kind_of_pydantic(declared)
+
+
+def kind_of_pydantic(declared: type) -> str | None:
+    """Return the kind of value that one of pydantic's own types is sent as; None for any other type."""
     names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 

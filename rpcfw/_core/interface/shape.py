@@ -14,7 +14,7 @@ import typing
 from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
-from rpcfw._core.hints import QUALIFIERS, Namespace, class_hints, import_deferred
+from rpcfw._core.hints import QUALIFIERS, Namespace, class_hints, import_deferred, is_typed_dict
 from rpcfw._core.interface.libraries import if_loaded
 from rpcfw._core.interface.spec import REQUIRED
 
@@ -84,7 +84,7 @@ def shape_of(cls: type, arguments: tuple[Any, ...], namespace: Namespace) -> Sha
         return _struct(cls, class_hints(cls, arguments, namespace))
     if hasattr(cls, "__pydantic_validator__"):
         return _model(cls)
-    if typing.is_typeddict(cls):
+    if is_typed_dict(cls):
         return Shape(tuple(_typed_dict_fields(cls, class_hints(cls, arguments, namespace))))
     if issubclass(cls, tuple) and hasattr(cls, "_fields"):
         return _named_tuple(cls, class_hints(cls, arguments, namespace))

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         end_well,
     )
 
-_AGREEMENT = 16
+_AGREEMENT = 17
 """Counts what Python and the compiled core expect of each other, as in `compiled.c`.
 
 An editable installation keeps a core that was built from an older source."""

@@ -8,7 +8,7 @@ that is the current task meanwhile. When a handler waits, its carrier goes on wi
 
 #include "objects.h"
 
-#define AGREEMENT 16 /* as in rpcfw/_core/speedups/choice.py: count it up there and here when one needs a change of the other */
+#define AGREEMENT 17 /* as in rpcfw/_core/speedups/choice.py: count it up there and here when one needs a change of the other */
 #define HEADER_BYTES 16
 #define DIRECT_BYTES 4096 /* as in rpcfw/_protocols/native/wire/reader.py */
 #define COPIED_BYTES (16 * 1024)

@@ -34,7 +34,7 @@ typedef struct {
     const unsigned char *at, *end;
 } Input;
 
-static PyObject *no_arguments;
+static PyObject *no_arguments, *fields_set_name;
 
 static void shape_free(Shape *shape) {
     if (shape->item != NULL) {
@@ -142,12 +142,14 @@ static PyObject *text(const unsigned char *at, Py_ssize_t size) {
 
 static PyObject *decoded(Input *in, const Shape *shape, int depth);
 
-/* Give a new model what it keeps beside its fields: None, or a set of its own. */
-static int add_state(PyObject *record, PyObject *state) {
+/* Give a new model what it keeps beside its fields: None, or its own set of the fields that are not in `unset`. */
+static int add_state(PyObject *record, const Shape *shape, uint64_t unset) {
     PyObject *name, *value;
     int status = 0;
-    for (Py_ssize_t at = 0; status == 0 && PyDict_Next(state, &at, &name, &value);) {
+    for (Py_ssize_t at = 0; status == 0 && PyDict_Next(shape->state, &at, &name, &value);) {
         value = PySet_Check(value) ? PySet_New(value) : Py_NewRef(value);
+        for (Py_ssize_t i = 0; unset && value != NULL && PySet_Check(value) && i < shape->count; i++)
+            if (unset >> i & 1 && PySet_Discard(value, shape->names[i]) < 0) Py_CLEAR(value);
         status = value == NULL ? -1 : PyObject_GenericSetAttr(record, name, value);
         Py_XDECREF(value);
     }
@@ -159,7 +161,7 @@ static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, i
     /* not by `tp_alloc`: this way its fields are in the object and not in a dict, which is quicker to make and to read */
     PyObject *record = PyBaseObject_Type.tp_new(shape->cls, no_arguments, NULL);
     if (record == NULL) return NULL;
-    uint64_t seen = 0;
+    uint64_t seen = 0, unset = 0;
     for (Py_ssize_t place = 0; count--; place++) {
         uint64_t size;
         if (!has(in, 1)) goto unfit;
@@ -172,6 +174,7 @@ static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, i
                 if (shape->key_sizes[place] == (Py_ssize_t)size && memcmp(shape->keys[place], key, size) == 0) break;
             if (place == shape->count) goto unfit;
         }
+        if (head == 0xDB) unset |= (uint64_t)1 << place; /* the mark of rpcfw/_core/codec/unset.py */
         in->at += size;
         PyObject *value = decoded(in, &shape->fields[place], depth + 1);
         if (value == NULL) goto unfit;
@@ -181,7 +184,7 @@ static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, i
         seen |= (uint64_t)1 << place;
         if (count && place + 1 == shape->count) place = -1;
     }
-    if (shape->state != NULL && add_state(record, shape->state) < 0) goto unfit;
+    if (shape->state != NULL && add_state(record, shape, unset) < 0) goto unfit;
     if (shape->count == MAX_FIELDS ? seen == UINT64_MAX : seen == ((uint64_t)1 << shape->count) - 1) return record;
 unfit:
     Py_DECREF(record);
@@ -350,15 +353,33 @@ static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_
     return fits < 0 ? NULL : PyObject_CallOneArg(given[fits ? 3 : 4], given[5]);
 }
 
-/* (names of fields by class, otherwise, model): the dict of a model that has only these, in this order. */
+/* Return the fields of a model, with the key from `marked` for each one that is unset. Steals `fields`. */
+static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *marked) {
+    PyObject *name, *value, *result = NULL, *given = PyObject_GetAttr(model, fields_set_name);
+    if (given != NULL && PyAnySet_Check(given) && PySet_GET_SIZE(given) == PyDict_GET_SIZE(fields))
+        result = Py_NewRef(fields);
+    else if (given != NULL)
+        result = PyDict_New();
+    for (Py_ssize_t at = 0, i = 0; result != NULL && result != fields && i < PyTuple_GET_SIZE(marked); i++) {
+        if (!PyDict_Next(fields, &at, &name, &value)) break;
+        int is_set = PySequence_Contains(given, name);
+        if (is_set < 0 || PyDict_SetItem(result, is_set ? name : PyTuple_GET_ITEM(marked, i), value) < 0) Py_CLEAR(result);
+    }
+    Py_XDECREF(given);
+    Py_DECREF(fields);
+    return result;
+}
+
+/* ((names, marked names) of fields by class, otherwise, model): the dict of a model that has only these, in this order. */
 static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "fields are of one model");
-    PyObject *name, *names = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[2]));
+    PyObject *name, *known = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[2]));
+    PyObject *names = known == NULL ? NULL : PyTuple_GET_ITEM(known, 0);
     PyObject *fields = names == NULL ? NULL : PyObject_GenericGetDict(given[2], NULL);
     if (fields != NULL) {
         Py_ssize_t at = 0, fitting = 0, all = PyTuple_GET_SIZE(names);
         while (fitting < all && PyDict_Next(fields, &at, &name, NULL) && name == PyTuple_GET_ITEM(names, fitting)) fitting++;
-        if (fitting == all && all == PyDict_GET_SIZE(fields)) return fields;
+        if (fitting == all && all == PyDict_GET_SIZE(fields)) return with_marks(given[2], fields, PyTuple_GET_ITEM(known, 1));
         Py_DECREF(fields);
     }
     return PyErr_Occurred() ? NULL : PyObject_CallOneArg(given[1], given[2]);
@@ -381,6 +402,7 @@ static struct PyModuleDef definition = {
 
 PyMODINIT_FUNC PyInit_records(void) {
     if ((no_arguments = PyTuple_New(0)) == NULL) return NULL;
+    if ((fields_set_name = PyUnicode_InternFromString("__pydantic_fields_set__")) == NULL) return NULL;
     PyObject *module = PyModule_Create(&definition);
     if (module != NULL && PyModule_AddType(module, &Decoder_Type) < 0) Py_CLEAR(module);
     return module;

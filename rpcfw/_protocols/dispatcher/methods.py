@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call, Direct, Handler, Middleware, chain, enter_call, serving
-from rpcfw._core.codec import Encoded, encode_value
+from rpcfw._core.codec import Encoded, encode_revealing
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.runtime.exits import ends_process, ordinary
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
@@ -66,7 +66,7 @@ class ServedMethod:
         Raises:
             MessageError: they do not fit; says which, and why.
         """
-        data, plan = encode_value(dict(values)), self.codec.arguments
+        data, plan = encode_revealing(dict(values)), self.codec.arguments
         try:
             arguments: tuple[Any, ...] = plan.decode(data)
         except Exception as error:

@@ -10,7 +10,8 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.call import Call
-from rpcfw._core.codec.models import pack_foreign
+from rpcfw._core.codec.models import pack_revealing
+from rpcfw._core.codec.unset import with_text_keys
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.principal import NOBODY
 from rpcfw.errors import Code, RpcError
@@ -18,8 +19,13 @@ from rpcfw.errors import Code, RpcError
 _MAX_KEY_BYTES = 256
 _DIGEST_BYTES = 16
 
-_encode_sorted = msgspec.msgpack.Encoder(enc_hook=pack_foreign, order="deterministic").encode
-_encode_unsorted = msgspec.msgpack.Encoder(enc_hook=pack_foreign).encode
+
+def _pack(value: Any) -> Any:
+    return with_text_keys(pack_revealing(value))
+
+
+_encode_sorted = msgspec.msgpack.Encoder(enc_hook=_pack, order="deterministic").encode
+_encode_unsorted = msgspec.msgpack.Encoder(enc_hook=_pack).encode
 
 
 def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:

@@ -232,7 +232,8 @@ EXACT: list[tuple[Any, Any, str]] = [
     (Circle, Circle(0.0), "82 a474797065 a6436972636c65 a6726164697573 cb0000000000000000"),
     (Renamed, Renamed("a"), "81 a9" + b"firstName".hex() + "a161"),
     (Options, {"depth": 1}, "81 a5 6465707468 01"),
-    (Cat, Cat(), "82 a46b696e64 a3636174 a56c69766573 09"),
+    (Cat, Cat(kind="cat", lives=9), "82 a46b696e64 a3636174 a56c69766573 09"),
+    (Cat, Cat(kind="cat"), "82 a46b696e64 a3636174 db000000056c69766573 09"),
     (Numbers, Numbers([1]), "91 01"),
     (Any, {"a": [None]}, "81 a161 91 c0"),
 ]

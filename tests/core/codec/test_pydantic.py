@@ -302,12 +302,6 @@ def test_by_itself_a_dataclass_of_pydantic_is_read_as_within_others() -> None:
     assert plan_of(list[Stamped]).decode(encode_value([value])) == [value]
 
 
-@pytest.mark.parametrize("value", [pydantic.SecretStr("x")])
-def test_types_of_pydantic_that_are_no_models_cannot_travel(value: Any) -> None:
-    with pytest.raises(NotImplementedError, match="cannot be serialized"):
-        encode_value(value)
-
-
 class Profile(BaseModel):
     """Types that pydantic alone reads and writes."""
 

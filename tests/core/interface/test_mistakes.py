@@ -648,18 +648,6 @@ MISTAKES = {
         "Shop.fetch: in the result: Basket cannot be serialized: its field 'x' is an InitVar, which is not "
         "kept; make it a field",
     ),
-    "a pydantic model with a type that is no text": (
-        """
-        class Basket(pydantic.BaseModel):
-            where: pydantic.IPvAnyAddress
-            secret: pydantic.SecretStr
-        @service
-        class Shop:
-            async def fetch(self) -> Basket: ...
-        """,
-        "Shop.fetch: in the result: Basket.where: pydantic.networks.IPvAnyAddress cannot be serialized; use str "
-        "or another plain type, and check its form with a validator",
-    ),
     "a pydantic model with an excluded field": (
         """
         class Basket(pydantic.BaseModel):

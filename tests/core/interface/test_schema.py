@@ -255,9 +255,8 @@ def test_a_root_model_travels_as_its_root() -> None:
     assert definition_of(People)["fields"][0]["type"] == {"kind": "array", "items": STR}
 
 
-def test_types_of_pydantic_are_for_models_alone() -> None:
-    with pytest.raises(InterfaceError, match=r"pydantic\.types\.AwareDatetime cannot be serialized; use str"):
-        schema_of(pydantic.AwareDatetime)
+def test_types_of_pydantic_also_have_a_schema_outside_of_models() -> None:
+    assert schema_of(pydantic.AwareDatetime)["type"] == {"kind": "datetime", "constraints": {"tz": True}}
 
 
 def test_a_typed_dict_tells_what_may_be_missing() -> None:

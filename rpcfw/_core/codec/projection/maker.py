@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any, Literal, get_args, get_origin
 
+from rpcfw._core.codec.foreign import adapter_of, is_encoded
+from rpcfw._core.codec.models import dump, mode_of_encoded
 from rpcfw._core.codec.projection.collections import fill_array, fill_map, fill_tuple
 from rpcfw._core.codec.projection.projection import Everything, Projection
 from rpcfw._core.codec.projection.records import fill_class
@@ -33,6 +36,8 @@ class _Maker:
 
     def of(self, declared: Any) -> Projection:
         """The projection of a type. It may not be complete yet, since types may be recursive."""
+        if is_encoded(declared):
+            return _encoded(declared)
         declared = bare(declared)
         try:
             known = _known.get(declared) or self.made.get(declared)
@@ -42,6 +47,13 @@ class _Maker:
             known = self.made[declared] = Projection()
             _fill(known, declared, self)
         return known
+
+
+def _encoded(declared: Any) -> Projection:
+    made = Projection()
+    made.is_encoded = True
+    made.reduce = functools.partial(dump, adapter_of(declared).serializer, mode=mode_of_encoded(declared))
+    return made
 
 
 def _fill(made: Projection, declared: Any, maker: _Maker) -> Projection:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, get_origin
 
+from rpcfw._core.codec.foreign import holds_encoded
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.structure import SCALARS, parts_of, sort_of
 
@@ -24,9 +25,21 @@ class Projection:
         rows: for a class with one such list: how to get the list, and the class of its items.
         constants: fields with a fixed set of values, by which members of a union are told apart.
         names: the fields of a message class.
+        is_encoded: whether pydantic converts all values, including scalars.
+        reads_attributes: whether the type is a model with `from_attributes`.
     """
 
-    __slots__ = ("constants", "form", "items", "looks", "names", "reduce", "rows")
+    __slots__ = (
+        "constants",
+        "form",
+        "is_encoded",
+        "items",
+        "looks",
+        "names",
+        "reads_attributes",
+        "reduce",
+        "rows",
+    )
 
     def __init__(self) -> None:
         self.looks: dict[type, Look | None] = {}
@@ -36,6 +49,8 @@ class Projection:
         self.rows: tuple[Callable[[Any], Any], type] | None = None
         self.constants: Mapping[str, tuple[Any, ...]] = {}
         self.names: frozenset[str] = frozenset()
+        self.is_encoded = False
+        self.reads_attributes = False
 
     @property
     def only(self) -> type | None:
@@ -79,8 +94,8 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Whether a type contains message classes."""
-    return any(sort_of(get_origin(part) or part) for part in parts_of(declared))
+    """Whether a type contains message classes, or encoded types such as `Base64Bytes`."""
+    return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:
@@ -94,7 +109,7 @@ def reduced(part: Projection, value: Any, step: str = "") -> Any:
     Raises:
         PlacedError: the value does not fit the type, so it is unclear what may be sent.
     """
-    if isinstance(value, _SINGLE) or part.passes(value):
+    if (isinstance(value, _SINGLE) and not part.is_encoded) or part.passes(value):
         return value
     try:
         return part.reduce(value)

@@ -9,6 +9,7 @@ from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
+from rpcfw._core.codec.foreign import holds_encoded, is_encoded
 from rpcfw._core.codec.models import packer_of, written_fields
 from rpcfw._core.codec.problems import PlacedError
 from rpcfw._core.codec.projection.projection import (
@@ -21,6 +22,7 @@ from rpcfw._core.codec.projection.projection import (
     reduced,
 )
 from rpcfw._core.codec.structure import Field, Sort, bare, fields_of, sort_of
+from rpcfw._core.codec.unset import with_marks
 
 
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
@@ -29,13 +31,19 @@ def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Pr
     The checks are set first, as a field may refer to the class itself.
     """
     sort, fields = sort_of(cls), fields_of(declared)
+    written = written_fields(cls) if sort == "model" else {}
+    # pydantic encodes these, which must not happen twice
+    encoded = {field.name for field in fields if field.name in written and holds_encoded(field.type)}
     if getattr(cls, "__pydantic_root_model__", False):
+        if encoded or (written and is_encoded(cls.model_fields["root"].rebuild_annotation())):
+            made.looks[cls] = None
+            return
         made.looks[cls] = lambda value: root.passes(value.root)
         root = of(fields[0].type)
         made.reduce = lambda value: reduced(root, value.root if isinstance(value, cls) else value, "")
         made.form = root.form
         return
-    deep = [field for field in fields if holds_messages(field.type)]
+    deep = [field for field in fields if holds_messages(field.type) and field.name not in encoded]
     parts: list[Part] = []
     if sort == "typed dict":
         made.looks[dict] = _look_at_entries(frozenset(field.name for field in fields), parts)
@@ -43,6 +51,7 @@ def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Pr
         made.looks[cls] = look_at(parts) if deep else None
     record = _Record(cls, sort, fields)
     made.reduce, made.constants = record.reduce, record.constants
+    made.reads_attributes = record.reads_attributes
     made.names = frozenset(field.name for field in fields)
     made.form = "array" if record.is_array else "map"
     for field in deep:
@@ -75,6 +84,7 @@ class _Record:
         "constants",
         "is_array",
         "parts",
+        "reads_attributes",
     )
 
     def __init__(self, cls: Any, sort: Sort, fields: Sequence[Field]) -> None:
@@ -89,6 +99,7 @@ class _Record:
         self.is_array = sort == "named tuple" or (config is not None and config.array_like)
         self._written = frozenset(written_fields(cls) if sort == "model" else ())
         self._keeps_more = sort == "model" and cls.model_config.get("extra") == "allow"
+        self.reads_attributes = sort == "model" and bool(cls.model_config.get("from_attributes"))
         literals = [(field.name, bare(field.type)) for field in fields]
         self.constants = {name: get_args(hint) for name, hint in literals if get_origin(hint) is Literal}
         self.constants |= {name: (value,) for name, value in self._tag.items()}
@@ -97,6 +108,8 @@ class _Record:
         """The fields by name, or in order if the class is sent as an array."""
         if self._sort == "model" and isinstance(value, self._cls):
             return self._reduce_model(value)
+        if self.reads_attributes and not isinstance(value, Mapping) and not self._has_fields(value):
+            return self._reduce_model(self._from_attributes(value))
         given = self._read(value)
         for name, part in self.parts.items():
             if name in given:
@@ -121,7 +134,21 @@ class _Record:
                 except PlacedError:
                     if name not in self._written:
                         raise
-        return given
+        return with_marks(value, given)
+
+    def _has_fields(self, value: Any) -> bool:
+        """Return whether a value is an object of another message class that has all fields under their own names."""
+        return bool(sort_of(type(value))) and all(hasattr(value, field.attribute) for field in self._fields)
+
+    def _from_attributes(self, value: Any) -> Any:
+        """Return a model with the attributes of an object, such as an ORM row."""
+        from pydantic import ValidationError
+
+        try:
+            return self._cls.model_validate(value, from_attributes=True, by_name=True)
+        except ValidationError as error:
+            problem = error.errors()[0]
+        raise PlacedError(problem["msg"], path="".join(f".{step}" for step in problem["loc"]))
 
     def _read(self, value: Any) -> dict[str, Any]:
         if self._sort not in ("dataclass", "struct") or not isinstance(value, self._cls):

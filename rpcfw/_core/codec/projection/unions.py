@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from typing import Any
 
+from rpcfw._core.codec.foreign import is_secret, writer_of
+from rpcfw._core.codec.plain import converter_of
 from rpcfw._core.codec.projection.projection import Everything, Projection, mismatch
 from rpcfw._core.codec.structure import sort_of
 
@@ -26,9 +28,18 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
         if isinstance(value, Mapping) or sort_of(type(value)):
             return _member_for(value, members).reduce(value)
         arrays = [member for member in members if member.form == "array"]
-        return arrays[0].reduce(value) if arrays and isinstance(value, Sequence | Set) else value
+        if arrays and isinstance(value, Sequence | Set):
+            return arrays[0].reduce(value)
+        readers = [member for member in members if member.reads_attributes]
+        return _member_for(value, readers).reduce(value) if readers and not _is_single(value) else value
 
     made.reduce = reduce
+
+
+def _is_single(value: Any) -> bool:
+    """Return whether a value is sent as a scalar."""
+    cls = type(value)
+    return bool(converter_of(cls) or writer_of(cls) or is_secret(cls)) and not isinstance(value, Sequence)
 
 
 def _member_for(value: Any, members: Sequence[Projection]) -> Projection:

@@ -1,0 +1,161 @@
+"""Types that only pydantic can read and write, such as `SecretStr`, `HttpUrl` and `Json[...]`.
+
+pydantic handles them as fields of a model. This module handles them everywhere else: as parameters and results, and in
+dataclasses and collections.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+import pathlib
+import sys
+from collections.abc import Callable, Iterator
+from typing import Annotated, Any, NewType, get_origin
+
+from rpcfw._core.codec.structure import (
+    AnyInstance,
+    Sort,
+    bare,
+    fields_of,
+    is_native,
+    is_union,
+    remembered,
+    sort_of,
+)
+from rpcfw._core.hints import aliased, is_alias, parts_of
+
+_ALL_SORTS: tuple[Sort, ...] = ("dataclass", "struct", "model", "typed dict", "named tuple")
+_ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
+_WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
+_TEXT_LIKE = (
+    pathlib.PurePath,
+    ipaddress.IPv4Address,
+    ipaddress.IPv6Address,
+    ipaddress.IPv4Network,
+    ipaddress.IPv6Network,
+)
+
+
+def _pydantic_names(cls: Any) -> set[str]:
+    """Return the names of a class and its bases that are defined in pydantic."""
+    bases = cls.__mro__ if isinstance(cls, type) else ()
+    return {base.__name__ for base in bases if base.__module__.startswith("pydantic.")}
+
+
+def is_secret(cls: Any) -> bool:
+    """Return whether a class is `SecretStr`, `SecretBytes` or a `Secret`."""
+    return "_SecretBase" in _pydantic_names(cls)
+
+
+def mask_of(secret: Any) -> str:
+    """Return the text that stands for a secret in pydantic's JSON."""
+    text = str(secret)
+    return text.removeprefix("b").strip("'") if "SecretBytes" in _pydantic_names(type(secret)) else text
+
+
+def nested_types(declared: Any, inside: tuple[Sort, ...] = _ALL_SORTS) -> Iterator[Any]:
+    """Yield a type and all types in it, including their `Annotated` wrappers."""
+    seen: set[Any] = set()
+    pending = [declared]
+    while pending:
+        part = pending.pop()
+        key = _key_of(part)
+        if key in seen:
+            continue
+        seen.add(key)
+        yield part
+        if isinstance(part, NewType):
+            pending.append(part.__supertype__)
+        elif is_alias(part):
+            pending.append(aliased(part))
+        elif isinstance(part, AnyInstance):
+            pending.append(part.declared)
+        elif "model" in inside and sort_of(part) == "model":
+            pending += [info.rebuild_annotation() for info in part.model_fields.values()]
+        elif get_origin(part) is not Annotated and sort_of(get_origin(part) or part) in inside:
+            pending += [field.type for field in fields_of(part)]
+        else:
+            pending += parts_of(part)
+
+
+def _key_of(part: Any) -> Any:
+    try:
+        hash(part)
+    except TypeError:  # not hashable, because the metadata of an Annotated may be any object
+        return repr(part)
+    return part
+
+
+def _is_encoding(part: Any) -> bool:
+    notes = (part, *getattr(part, "__metadata__", ()))
+    return any(_pydantic_names(note if isinstance(note, type) else type(note)) & _ENCODINGS for note in notes)
+
+
+def is_encoded(declared: Any) -> bool:
+    """Return whether a type, or a member of a union, is sent in another form than its value, like `Base64Bytes`."""
+    return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
+
+
+def is_foreign(declared: Any) -> bool:
+    """Return whether pydantic must read a type, or a member of a union. Items and fields are not considered."""
+    alternatives = _alternatives(declared)
+    if _is_encoding(declared) or any(map(is_foreign, alternatives)):
+        return True
+    target = get_origin(bare(declared)) or bare(declared)
+    if alternatives or not isinstance(target, type) or is_native(target):
+        return False
+    return hasattr(target, "__get_pydantic_core_schema__") or issubclass(target, _TEXT_LIKE)
+
+
+def _alternatives(declared: Any) -> tuple[Any, ...]:
+    if isinstance(declared, NewType):
+        return (declared.__supertype__,)
+    if is_alias(declared):
+        return (aliased(declared),)
+    return parts_of(declared) if is_union(declared) or get_origin(declared) is Annotated else ()
+
+
+@remembered
+def holds_encoded(declared: Any) -> bool:
+    """Return whether a type contains an encoded type outside of models."""
+    return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, _OUTSIDE_MODELS)))
+
+
+@remembered
+def holds_foreign(declared: Any) -> bool:
+    """Return whether a type contains a type that pydantic must read, outside of models."""
+    return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
+
+
+_OUTSIDE_MODELS = tuple(sort for sort in _ALL_SORTS if sort != "model")
+
+
+@remembered
+def holds_secrets(declared: Any) -> bool:
+    """Return whether a type contains a secret at any depth. Raises TypeError if one is inside `Json[...]`."""
+    parts = list(nested_types(declared)) if "pydantic" in sys.modules else []
+    for part in parts:
+        if get_origin(part) is Annotated and _is_encoding(part) and holds_secrets(bare(part)):
+            raise TypeError(f"pydantic masks the secrets in {part}; declare the type without Json[...]")
+    return any(is_secret(get_origin(part) or part) for part in parts)
+
+
+@remembered
+def adapter_of(declared: Any) -> Any:
+    """Return pydantic's `TypeAdapter` for a type. Raises TypeError if pydantic does not support the type."""
+    from pydantic import PydanticUserError, TypeAdapter
+
+    try:
+        return TypeAdapter(declared)
+    except PydanticUserError as error:
+        raise TypeError(
+            f"{declared} contains a pydantic type, so pydantic must read all of it, and cannot: "
+            f"{str(error).splitlines()[0]}; make that part a dataclass or a model"
+        ) from error
+
+
+@functools.lru_cache(maxsize=4096)
+def writer_of(cls: type) -> Callable[[Any], Any] | None:
+    """Return the function that converts a URL, path, address or similar object to text; None for other classes."""
+    return str if _pydantic_names(cls) & _WRITTEN_AS_TEXT or issubclass(cls, _TEXT_LIKE) else None

@@ -1,0 +1,314 @@
+"""Preparing a received value for pydantic: leaving out unset fields, and renaming fields to their aliases.
+
+Both follow the core schema by which pydantic validates the value, so they also reach nested models.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.structure import sort_of
+from rpcfw._core.codec.unset import PREFIX, is_marked, without_marks
+
+Schema = Mapping[str, Any]
+_NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
+_SEQUENCES = ("list", "set", "frozenset", "tuple")
+_RECORDS = ("model-fields", "typed-dict", "dataclass-args")
+_EMPTY_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+_EMPTY: tuple[Any, ...] = (None, "", b"", [], {})
+_NESTED = (dict, list)
+_ANY: Schema = {"type": "any"}
+
+
+def nested_schemas(schema: Any) -> Iterator[Schema]:
+    """Yield a core schema and all schemas in it."""
+    if isinstance(schema, Mapping):
+        is_schema = isinstance(schema.get("type"), str)  # otherwise it maps names of fields to schemas
+        if is_schema:
+            yield schema
+        for key, part in schema.items():
+            if not is_schema or key not in _NO_SCHEMA:
+                yield from nested_schemas(part)
+    elif isinstance(schema, list | tuple):
+        for part in schema:
+            yield from nested_schemas(part)
+
+
+class _Walker:
+    """Copies a plain value along a core schema. Subclasses decide what happens to the fields of a class."""
+
+    def __init__(self, schema: Schema) -> None:
+        self._schema = schema
+        self._definitions = {part["ref"]: part for part in nested_schemas(schema) if "ref" in part}
+        self._resolved: dict[int, tuple[Schema, Schema]] = {}
+
+    def _record(self, fields: Mapping[str, Schema], value: dict[Any, Any], owner: Schema) -> Any:
+        raise NotImplementedError
+
+    def _other(self, value: Any) -> Any:
+        return value
+
+    def _walk(self, schema: Schema, value: Any) -> Any:
+        if not isinstance(value, _NESTED):
+            return value
+        schema, owner = self._resolve(schema)
+        if "choices" in schema:
+            schema, owner = self._choose(schema["choices"], value)
+        kind = schema["type"]
+        if isinstance(value, dict):
+            if kind in _RECORDS:
+                return self._record(_fields_in(schema), value, owner)
+            if kind == "dict" and not any(map(is_marked, value)):
+                inner = schema.get("values_schema", _ANY)
+                return {key: self._walk(inner, part) for key, part in value.items()}
+        elif items := _items_in(schema):
+            return [self._walk(items[min(place, len(items) - 1)], part) for place, part in enumerate(value)]
+        return self._other(value)
+
+    def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
+        """Return the schema that reads the items or fields of a value, and that of the class around it."""
+        if id(schema) not in self._resolved:
+            self._resolved[id(schema)] = self._unwrap(schema)
+        return self._resolved[id(schema)]
+
+    def _unwrap(self, schema: Schema) -> tuple[Schema, Schema]:
+        owner = _ANY
+        while True:
+            kind = schema["type"]
+            if kind in ("model", "dataclass", "typed-dict"):
+                owner = schema
+            if kind == "definition-ref":
+                schema = self._definitions[schema["schema_ref"]]
+            elif kind == "chain":
+                schema = schema["steps"][0]
+            elif kind == "json-or-python":
+                # the Python schema of a Sequence starts with an instance check
+                schema = schema["json_schema"]
+            elif kind == "call":
+                return schema["arguments_schema"], owner
+            elif kind != "json" and (inner := schema.get("schema") or schema.get("lax_schema")):
+                schema = inner
+            else:
+                return schema, owner
+
+    def _choose(self, choices: Any, value: Any) -> tuple[Schema, Schema]:
+        """Return the member of a union that a value belongs to. Classes are told apart by their Literal fields."""
+        for choice in choices.values() if isinstance(choices, Mapping) else choices:
+            schema, owner = self._resolve(choice[0] if isinstance(choice, tuple) else choice)
+            if "choices" in schema:
+                schema, owner = self._choose(schema["choices"], value)
+            if isinstance(value, list):
+                if _items_in(schema):
+                    return schema, owner
+            elif schema["type"] == "dict" or (schema["type"] in _RECORDS and _has_tags(schema, value)):
+                return schema, owner
+        return _ANY, _ANY
+
+
+def _fields_in(schema: Schema) -> Mapping[str, Schema]:
+    fields = schema["fields"]
+    return fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
+
+
+def _items_in(schema: Schema) -> list[Schema]:
+    if schema["type"] == "arguments":  # a NamedTuple
+        return [argument["schema"] for argument in schema["arguments_schema"]]
+    if schema["type"] == "named-tuple":
+        return [field["schema"] for field in schema["fields"]]
+    items = schema.get("items_schema", _ANY) if schema["type"] in _SEQUENCES else []
+    return items if isinstance(items, list) else [items]
+
+
+def _tags_of(field: Schema) -> list[Any] | None:
+    """Return the values of a Literal field; None for any other field."""
+    while field["type"] != "literal":
+        if field["type"] == "nullable" or "schema" not in field:
+            return None
+        field = field["schema"]
+    return [getattr(tag, "value", tag) for tag in field["expected"]]
+
+
+def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
+    for name, field in _fields_in(schema).items():
+        tags = _tags_of(field)
+        if tags and value.get(name, value.get(PREFIX + name, tags[0])) not in tags:
+            return False
+    return True
+
+
+class UnsetFields(_Walker):
+    """Validates a value whose unset fields are marked.
+
+    An unset field that has the receiver's default is left out, so pydantic does not validate it. Any other, such as an
+    id from a default factory, is validated and then removed from `model_fields_set`.
+    """
+
+    def __init__(
+        self, schema: Schema, validate: Callable[[Any], Any], encode: Callable[[Any], bytes]
+    ) -> None:
+        super().__init__(schema)
+        self._validate = validate
+        self._encode = encode
+        self._defaults: dict[tuple[int, bool], bytes | None] = {}
+
+    def __call__(self, value: Any) -> Any:
+        """Return the validated value."""
+        result = self._validate(self._walk(self._schema, value))
+        self._forget(result, value)
+        return result
+
+    def _other(self, value: Any) -> Any:
+        return without_marks(value)
+
+    def _record(self, fields: Mapping[str, Schema], value: dict[Any, Any], owner: Schema) -> Any:
+        given = {}
+        for key, part in value.items():
+            name = key.removeprefix(PREFIX) if type(key) is str else key
+            field = fields.get(name)
+            if field is None:
+                given[name] = without_marks(part)
+            elif name == key or owner["type"] != "model" or not self._is_default(field, part):
+                given[name] = self._walk(field["schema"], part)
+        return given
+
+    def _is_default(self, field: Schema, value: Any) -> bool:
+        is_empty = value in _EMPTY
+        key = id(field), is_empty
+        if key not in self._defaults:
+            self._defaults[key] = self._encoded_default(field, is_empty)
+        default = self._defaults[key]
+        return default is not None and default == self._encode(without_marks(value) if value else value)
+
+    def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
+        """Return None if the field must be passed to pydantic: its default varies, or a union may need it as a tag.
+
+        An unknown factory may have side effects, so it is called once, and only if the sender's value is empty.
+        """
+        schema = field["schema"]
+        factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
+        if _tags_of(field) or not (
+            "default" in schema or factory in _EMPTY_FACTORIES or (factory and is_empty)
+        ):
+            return None
+        try:
+            data = self._encode(schema["default"] if factory is None else factory())
+        except (NotImplementedError, OverflowError, TypeError, ValueError):
+            return None
+        return self._encode(msgspec.msgpack.decode(data))
+
+    def _forget(self, result: Any, value: Any) -> None:
+        """Remove the marked fields from `model_fields_set` in all models of a result."""
+        if not isinstance(value, _NESTED):
+            return
+        is_model = hasattr(result, "__pydantic_fields_set__")
+        if is_model and result.__pydantic_root_model__:
+            self._forget(result.root, value)
+            return
+        pairs: Any = ()
+        if isinstance(value, list):
+            if isinstance(result, set | frozenset):
+                by_content = {self._content(item): item for item in value}
+                pairs = [(item, by_content.get(self._content(item))) for item in result]
+            elif isinstance(result, list | tuple) and len(result) == len(value):
+                pairs = zip(result, value, strict=True)
+        elif isinstance(result, dict):
+            if result.keys() == value.keys():
+                pairs = [(result[key], part) for key, part in value.items()]
+            elif len(result) == len(value):  # the keys were converted
+                pairs = zip(result.values(), value.values(), strict=True)
+        elif is_model or sort_of(type(result)):
+            pairs = self._forget_fields(result, value)
+        for inner, part in pairs:
+            self._forget(inner, part)
+
+    def _forget_fields(self, result: Any, value: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+        given: set[str] = getattr(result, "__pydantic_fields_set__", set())
+        for key, part in value.items():
+            if type(key) is str:
+                name = key.removeprefix(PREFIX)
+                if name != key:
+                    given.discard(name)
+                if isinstance(part, _NESTED):
+                    yield getattr(result, name, None), part
+
+    def _content(self, item: Any) -> bytes:
+        return self._encode(without_marks(msgspec.msgpack.decode(self._encode(item))))
+
+
+class Aliases(_Walker):
+    """Renames fields to the keys that their classes expect by default."""
+
+    def __call__(self, value: Any) -> Any:
+        """Return the value with the aliases as keys."""
+        return self._walk(self._schema, value)
+
+    def _record(self, fields: Mapping[str, Schema], value: dict[Any, Any], owner: Schema) -> Any:
+        config = owner.get("config", {})
+        given = {key: part for key, part in value.items() if key not in fields}
+        for name, field in fields.items():
+            if name in value:
+                alias = field.get("validation_alias") if config.get("validate_by_alias", True) else None
+                is_named = owner.get("custom_init") and name in _parameters_of(owner["cls"])
+                path = [name] if alias is None or is_named else _first_path(alias)
+                given = _put(given, path, self._walk(field["schema"], value[name]))
+        return given
+
+
+@functools.lru_cache(maxsize=4096)
+def _parameters_of(cls: Any) -> frozenset[str]:
+    """Return the named parameters of a model's own `__init__`."""
+    code = getattr(cls.__init__, "__code__", None)
+    return frozenset(code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount] if code else ())
+
+
+def _first_path(alias: Any) -> list[Any]:
+    if isinstance(alias, str):
+        return [alias]
+    return list(alias[0] if isinstance(alias[0], list) else alias)
+
+
+def _put(container: Any, path: list[Any], value: Any) -> Any:
+    """Return the container with a value at the path of an `AliasPath`."""
+    if not path:
+        return value
+    step = path[0]
+    if isinstance(step, int):
+        container = container if isinstance(container, list) else []
+        container += [None] * (max(step + 1, -step) - len(container))
+        container[step] = _put(container[step], path[1:], value)
+    else:
+        container = container if isinstance(container, dict) else {}
+        container[step] = _put(container.get(step), path[1:], value)
+    return container
+
+
+def needs_aliases(schema: Schema) -> bool:
+    """Return whether pydantic would ignore `by_name=True` for an aliased field.
+
+    It does so below a model's own `__init__` and, in some versions, below a wrap validator.
+    """
+    parts = list(nested_schemas(schema))
+    return any("validation_alias" in part for part in parts) and any(
+        part.get("custom_init") or (_wraps_fields(part) and _wrap_ignores_names()) for part in parts
+    )
+
+
+def _wraps_fields(schema: Schema) -> bool:
+    return schema["type"] == "function-wrap" and any(
+        "validation_alias" in part or part["type"] == "definition-ref" for part in nested_schemas(schema)
+    )
+
+
+@functools.cache
+def _wrap_ignores_names() -> bool:
+    from pydantic_core import SchemaValidator, core_schema
+
+    field = core_schema.typed_dict_field(core_schema.any_schema(), required=False, validation_alias="alias")
+    schema = core_schema.no_info_wrap_validator_function(
+        lambda value, handler: handler(value), core_schema.typed_dict_schema({"name": field})
+    )
+    return not SchemaValidator(schema).validate_python({"name": 1}, by_alias=False, by_name=True)

@@ -1,0 +1,142 @@
+"""Marking the fields of a model that are not in its `model_fields_set`.
+
+Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
+otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.
+
+msgspec does not report how a name was encoded. So `expose_marks` replaces the mark with a prefix on the name, which
+`inputs` removes before pydantic validates the model.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import re
+import secrets
+from collections.abc import Sequence
+from typing import Any, get_origin
+
+import msgspec
+
+from rpcfw._core.codec.choices import types_at
+from rpcfw._core.codec.structure import bare, remembered
+
+_MARK = b"\xdb\0\0\0"
+find_mark = re.compile(re.escape(_MARK)).search
+"""Finds the bytes of a mark. They may also be part of a value."""
+PREFIX = secrets.token_hex(8)
+"""Random, so that no key of a peer's dict starts with it."""
+_PREFIX_BYTES = PREFIX.encode()
+
+
+class _MarkedName(enum.Enum):
+    """Base of the keys for unset fields. msgspec encodes an enum by its value, and `Raw` itself is not hashable."""
+
+    __hash__ = object.__hash__
+
+
+@functools.lru_cache(maxsize=4096)
+def marked_name(name: str) -> Any:
+    """Return the dict key that is encoded as the marked name of a field."""
+    text = name.encode()
+    make: Any = _MarkedName
+    return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
+
+
+def with_marks(model: Any, fields: Any) -> Any:
+    """Return the serialized fields of a model instance, with the names of the unset ones marked."""
+    given, declared = model.__pydantic_fields_set__, type(model).__pydantic_fields__
+    if not isinstance(fields, dict) or declared.keys() <= given:
+        return fields
+    return {
+        name if name in given or name not in declared else marked_name(name): value
+        for name, value in fields.items()
+    }
+
+
+def with_text_keys(value: Any) -> Any:
+    """Replace the marked names in a value with text, which can be sorted."""
+    if type(value) is list:
+        return list(map(with_text_keys, value))
+    if type(value) is not dict:
+        return value
+    return {
+        bytes(key.value).hex() if isinstance(key, _MarkedName) else key: with_text_keys(part)
+        for key, part in value.items()
+    }
+
+
+def _layout(head: int) -> tuple[int, int, int]:
+    """Return the size of a msgpack value's length field, its fixed size, and its values per unit of length."""
+    if 0xA0 <= head <= 0xBF:
+        return 0, head & 0x1F, 0
+    if 0x80 <= head <= 0x9F:
+        return 0, head & 0x0F, 2 if head <= 0x8F else 1
+    with_length = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+    extensions = {0xC7: 1, 0xC8: 2, 0xC9: 4}
+    containers = {0xDC: (2, 0, 1), 0xDD: (4, 0, 1), 0xDE: (2, 0, 2), 0xDF: (4, 0, 2)}
+    fixed = dict(zip(range(0xCA, 0xD9), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 2, 3, 5, 9, 17), strict=True))
+    if head in extensions:
+        return extensions[head], 1, 0
+    return containers.get(head, (with_length.get(head, 0), fixed.get(head, 0), 0))
+
+
+_LAYOUTS = tuple(map(_layout, range(256)))
+
+
+def expose_marks(data: bytes) -> bytes | None:
+    """Return the message with `PREFIX` before each marked name; None if it has no marks or is incomplete."""
+    pieces: list[bytes] = []
+    outer: list[tuple[int, bool]] = []
+    at = copied = 0
+    left, in_map = 1, False
+    try:
+        while left or outer:
+            if not left:
+                left, in_map = outer.pop()
+                continue
+            left -= 1
+            start, head = at, data[at]
+            width, size, values = _LAYOUTS[head]
+            at += 1 + width
+            if width:
+                size += int.from_bytes(data[start + 1 : at], "big")
+            if values:
+                outer.append((left, in_map))
+                left, in_map = size * values, values == 2
+                continue
+            if head == _MARK[0] and size < 256 and in_map and left & 1:
+                longer = (size + len(_PREFIX_BYTES)).to_bytes(2, "big")
+                pieces += (data[copied:start], b"\xda", longer, _PREFIX_BYTES)
+                copied = at
+            at += size
+    except IndexError:
+        return None
+    return b"".join((*pieces, data[copied:])) if pieces else None
+
+
+def is_marked(key: Any) -> bool:
+    """Return whether a key has the prefix."""
+    return type(key) is str and key.startswith(PREFIX)
+
+
+def without_marks(value: Any, types: Sequence[Any] = ()) -> Any:
+    """Remove the prefixes from a plain value, except in the parts that one of `types` declares as a model."""
+    if type(value) not in (dict, list) or any(map(_is_validated, types)):
+        return value
+
+    def part(step: Any, inner: Any) -> Any:
+        if not isinstance(inner, dict | list):
+            return inner
+        return without_marks(inner, [found for declared in types for found in types_at(declared, [step])])
+
+    if isinstance(value, list):
+        return [part(place, item) for place, item in enumerate(value)]
+    named = ((key.removeprefix(PREFIX) if type(key) is str else key, inner) for key, inner in value.items())
+    return {key: part(key, inner) for key, inner in named}
+
+
+@remembered
+def _is_validated(declared: Any) -> bool:
+    declared = bare(declared)
+    return hasattr(get_origin(declared) or declared, "__pydantic_validator__")
