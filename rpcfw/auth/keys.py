@@ -79,6 +79,11 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
         problems += [problem if name is None else f"key {name!r}: {problem}"] if problem else []
     if problems and (not found or len(entries) == 1):
         raise ValueError(problems[0])
+    if not found and any(isinstance(entry, Mapping) for _, entry in entries):
+        raise ValueError(
+            f"there is no key for {' or '.join(algorithms)}: every JSON Web Key in the set is malformed or for "
+            "another algorithm"
+        )
     if not found:
         raise ValueError(
             f"there is no key for {' or '.join(algorithms)}: give a public key or a certificate as PEM, a JSON Web Key "
@@ -96,6 +101,8 @@ def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
         text = secret_text_of(data).strip()
     except TextError:  # a binary secret or certificate
         return read_keys(raw if algorithms[0] in SYMMETRIC else data, algorithms)
+    if not text:
+        raise ValueError("it is empty")
     keys = read_keys(text, algorithms)
     if algorithms[0] in SYMMETRIC and text.encode() != raw and not text.startswith("{"):
         # The issuer may use the file's bytes, and a binary secret may look like encoded text by accident.
@@ -110,13 +117,13 @@ def _entries(given: Any) -> list[tuple[Any, Any]]:
         text = _text(given)
         if blocks := [match.group() for match in _PEM.finditer(text)]:
             return [(None, block) for block in _without_issuers(blocks)]
-        if not text.lstrip().startswith("{"):
+        if not text.lstrip().startswith("{") and '"kty"' not in text:
             return [(None, given)]
         try:
             given = json.loads(text)
         except json.JSONDecodeError as error:
             where = f"line {error.lineno}: {error.msg}{hint_at(text, error.pos)}"
-            raise ValueError(f"a key set begins like JSON, but is not valid JSON: {where}") from None
+            raise ValueError(f"the key set is not valid JSON: {where}") from None
     if not isinstance(given, Mapping):
         raise ValueError(f"keys must be str, bytes or a dict, not {type(given).__name__}")
     if isinstance(given.get("keys"), list):

@@ -348,3 +348,17 @@ async def test_a_binary_secret_file_is_used_as_it_is(tmp_path: Path, secret: byt
     (tmp_path / "key").write_bytes(secret)
     tokens = JwtTokens(tmp_path / "key", algorithms=["HS256"], **RULES)
     assert checked(tokens, signed(secret, "HS256")).name == "ada"
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("\n", "it is empty"),
+        ('// our keys\n{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}', "line 1: .*leave out the comment"),
+        ('{"keys": [{"kty": "oct"}]}', "malformed or for another algorithm"),
+    ],
+)
+def test_an_unusable_key_file_is_rejected_with_the_cause(tmp_path: Path, text: str, cause: str):
+    (tmp_path / "key").write_text(text)
+    with pytest.raises(ValueError, match=cause):
+        JwtTokens(tmp_path / "key", algorithms=["HS256"], **RULES)
