@@ -191,8 +191,8 @@ class ValueReader:
     def _member(self, value: Any, union: Schema) -> Schema | None:
         """The only member of a union that a JSON value can belong to; None if there is none."""
         members = [member for member in union["members"] if self._takes(member, value)]
-        if not members and _is_number(value):
-            members = [member for member in union["members"] if member["kind"] == "decimal"]
+        if _is_number(value) and (not members or _is_rounded(value)):
+            members = [member for member in union["members"] if member["kind"] == "decimal"] or members
         if len(members) > 1 and "discriminator" in union:
             members = [m for m in members if self._is_selected(m, value, union["discriminator"])]
         if isinstance(
@@ -253,7 +253,12 @@ class ValueReader:
 
     def _bytes(self, text: str, path: str) -> bytes:
         if not text.startswith(BASE64):
-            return text.encode()
+            try:
+                return text.encode()
+            except UnicodeEncodeError:
+                raise ValueProblem(
+                    f"{path}: {text[:40]!r} is not valid Unicode; write bytes as {BASE64}..."
+                ) from None
         try:
             return base64.b64decode(text.removeprefix(BASE64), validate=True)
         except (binascii.Error, ValueError) as error:
@@ -291,9 +296,10 @@ class ValueReader:
 def jsonable(value: Any) -> Any:
     """Convert a received value for JSON: bytes to ``base64:...``, times to ISO 8601, keys to text."""
     if isinstance(value, dict):
-        return {
-            key if isinstance(key, str) else str(jsonable(key)): jsonable(item) for key, item in value.items()
-        }
+        named = {key if isinstance(key, str) else str(jsonable(key)): item for key, item in value.items()}
+        if len(named) < len(value):  # keys such as 1 and "1" would overwrite each other
+            return jsonable([*value.items()])
+        return {key: jsonable(item) for key, item in named.items()}
     if isinstance(value, list | tuple | set | frozenset):
         return [jsonable(item) for item in value]
     if isinstance(value, bytes | bytearray | memoryview):
@@ -312,6 +318,16 @@ def _float(text: str, path: str) -> float:
     if (math.isinf(number) or number == 0) and re.search("[1-9]", digits):
         raise ValueProblem(f"{path}: {text[:40]} is outside the range of a float")
     return number
+
+
+def _is_rounded(number: float) -> bool:
+    """Return whether a JSON number has more digits than its float shows."""
+    if not isinstance(number, _Literal):
+        return False
+    try:
+        return decimal.Decimal(number.text) != decimal.Decimal(repr(float(number)))
+    except decimal.InvalidOperation:  # the exponent is too large
+        return True
 
 
 def _duration(text: str, path: str) -> str:

@@ -14,7 +14,7 @@ import pytest
 import rpcfw
 from rpcfw._cli.call.arguments import read_arguments
 from rpcfw._cli.call.item_input import ItemInput
-from rpcfw._cli.values import ValueProblem, ValueReader
+from rpcfw._cli.values import ValueProblem, ValueReader, jsonable
 from rpcfw.generic import generic_stub, schema_from
 
 DIGITS = "12345678901234567.890123456789"
@@ -80,6 +80,8 @@ async def received(declared: Any, *words: str) -> Any:
         (Decimal | None, DIGITS, Decimal(DIGITS)),
         (Decimal | int, DIGITS, Decimal(DIGITS)),
         (Decimal | int, "7", 7),
+        (Decimal | float, DIGITS, Decimal(DIGITS)),
+        (Decimal | float, "0.10", 0.1),
         (list[Decimal], "[0.10, 1e400]", [Decimal("0.10"), Decimal("1e400")]),
         (Invoice, f'{{"total": {DIGITS}}}', Invoice(total=Decimal(DIGITS))),
         (int, "-9223372036854775501", -9223372036854775501),
@@ -102,6 +104,7 @@ async def test_a_value_arrives_as_it_was_written(declared: Any, text: str, expec
         (Pay, '["Pay", 1, 2, 3, 4]', "has 5 items, but Pay takes at most 4"),
         (Pay, '{"type": "Wait", "amount": 1}', "Wait"),
         (dict[int, str], '{"1": "a", "01": "b"}', "the key '01' is 1 for the second time"),
+        (list[bytes], r'["\ud800"]', "is not valid Unicode"),
         (float, "1e999", "outside the range of a float"),
         (Any, "[1e-999]", "outside the range of a float"),
     ],
@@ -114,3 +117,7 @@ async def test_a_value_that_would_change_is_rejected(declared: Any, text: str, m
 async def test_items_of_a_stream_keep_their_digits():
     source = ItemInput("items", lambda: contextlib.nullcontext(io.BytesIO(DIGITS.encode())), raw=False)
     assert [item async for item in source.items(ValueReader({}), {"kind": "decimal"})] == [DIGITS]
+
+
+def test_a_reply_whose_keys_collide_as_text_is_printed_as_pairs():
+    assert jsonable({1: "a", "1": "b"}) == [[1, "a"], ["1", "b"]]
