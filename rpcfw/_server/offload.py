@@ -1,7 +1,7 @@
 """Runs blocking code in a thread, and computations in another process.
 
-Arguments and results are passed to other processes as encoded messages. No object of the user is pickled, so none can
-break the process pool.
+Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles an object of
+the user, so none can break it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import importlib
 import traceback
 from collections.abc import Awaitable, Callable
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
@@ -23,6 +22,7 @@ from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.runtime.exits import EXITS, ordinary
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
+from rpcfw._server.object_copy import ObjectCopy
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
 P = ParamSpec("P")
@@ -42,6 +42,23 @@ class Executors:
         self._threads: ThreadPoolExecutor | None = None
         self._processes: Executor | None = None
         self._closed = False
+        self._objects: dict[int, object] = {}
+        self._copies: dict[int, ObjectCopy] = {}
+
+    def add_object(self, served: object) -> int:
+        """Register an object whose methods run in other processes. Returns its key."""
+        self._objects[id(served)] = served
+        return id(served)
+
+    def copy_objects(self) -> None:
+        """Capture the state of the registered objects, so that every process starts with the same one."""
+        self._copies = {key: ObjectCopy.of(served) for key, served in self._objects.items()}
+
+    def copy_of(self, key: int) -> ObjectCopy:
+        """Return the captured state of a registered object."""
+        if key not in self._copies:
+            self.copy_objects()
+        return self._copies[key]
 
     def threads(self) -> Executor:
         """The pool for blocking code."""
@@ -171,7 +188,7 @@ async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> 
 
 
 def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
-    """A handler that runs a method in another process, on an instance that is created there without arguments.
+    """A handler that runs a method in another process, on a copy of the served object.
 
     Raises InterfaceError if the other process cannot import the class.
     """
@@ -180,11 +197,14 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         raise InterfaceError(
             f"{cls.__qualname__}.{method.attribute}: offload='process' needs a class at the top of a module"
         )
-    where = _Where(cls.__module__, cls.__qualname__, method.service, method.name)
+    where = _Where(executors.add_object(implementation), method.service, method.name)
 
     async def handle_in_process(call: Call) -> Any:
         data = codec.encode_arguments(call.arguments)
         outcome = await _in_process(executors, where, data, method.path)
+        if outcome.needs_copy:
+            with_copy = where._replace(copy=executors.copy_of(where.key))
+            outcome = await _in_process(executors, with_copy, data, method.path)
         if outcome.result is not None:
             return _decoded(codec, outcome.result)
         if outcome.error is not None:
@@ -217,12 +237,12 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
 
 
 class _Where(NamedTuple):
-    """Where another process finds a method."""
+    """Where another process finds a method. The copy of its object is only sent after a process has asked for it."""
 
-    module: str
-    qualname: str
+    key: int
     service: str
     method: str
+    copy: ObjectCopy | None = None
 
 
 class _Outcome(NamedTuple):
@@ -235,6 +255,7 @@ class _Outcome(NamedTuple):
     name: str = ""
     text: str = ""
     trace: str = ""
+    needs_copy: bool = False
 
     def failure(self) -> Exception:
         """An exception with the same name and text, whose cause has the traceback of the other process."""
@@ -250,19 +271,19 @@ class _RemoteTraceback(Exception):
         return f"in another process:\n{self.args[0]}"
 
 
-@functools.cache
-def _worker(module: str, qualname: str) -> Any:
-    found: Any = importlib.import_module(module)
-    for part in qualname.split("."):
-        found = getattr(found, part)
-    return found()
+_restored: dict[int, Any] = {}
+"""In a pool process: the served objects, by key."""
 
 
 def _run_in_process(where: _Where, data: bytes) -> _Outcome:
     """Runs in the other process and calls the method there. Never raises an exception."""
     codec: MethodCodec | None = None
     try:
-        worker = _worker(where.module, where.qualname)
+        if where.key not in _restored:
+            if where.copy is None:
+                return _Outcome(needs_copy=True)
+            _restored[where.key] = where.copy.restore()
+        worker = _restored[where.key]
         spec = next(spec for spec in specs_of(worker) if spec.name == where.service)
         method = spec.methods[where.method]
         codec = codec_of(method)

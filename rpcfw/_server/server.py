@@ -267,6 +267,7 @@ class Server:
 
     async def _open(self) -> None:
         begun: list[ServerProtocol] = []
+        self._executors.copy_objects()
         self._dispatcher.start()
         try:
             for endpoint in self._listen:

@@ -101,6 +101,6 @@ class Choosy:
     def __init__(self, size: int) -> None:
         self.size = size
 
-    @rpcfw.method(offload="process")
-    def pid(self) -> int:
-        return os.getpid()
+    @rpcfw.in_process
+    def get_size(self) -> int:
+        return self.size

@@ -71,13 +71,8 @@ async def test_nothing_that_a_method_raises_ends_its_process(
     assert await stub.pid() == pid
 
 
-async def test_a_class_that_cannot_be_made_without_arguments_is_told_so(
-    client: rpcfw.Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    error = await failure(client.stub(Choosy).pid())  # type: ignore[arg-type,unused-ignore]  # a plain def
-    assert error.code is Code.UNKNOWN
-    assert "TypeError" in error.message
-    assert "missing 1 required positional argument: 'size'" in caplog.text
+async def test_a_process_answers_from_the_served_object(client: rpcfw.Client) -> None:
+    assert await client.stub(Choosy).get_size() == 3
 
 
 @pytest.mark.slow
