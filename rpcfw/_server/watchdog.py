@@ -73,13 +73,23 @@ class Watchdog:
 
     def _report(self, frame: FrameType | None) -> None:
         self.reports += 1
-        stack = traceback.extract_stack(frame) if frame is not None else None
-        logger.warning(
-            "%s blocks the event loop for more than %g s; use @rpcfw.method(offload='thread') or await in between\n%s",
-            self._culprit(frame),
-            self.threshold_s,
-            "".join(stack.format()) if stack is not None else "",
+        if not logger.isEnabledFor(logging.WARNING):
+            return
+        stack = "".join(traceback.format_stack(frame)).rstrip() if frame is not None else ""
+        path, line, function, _ = logger.findCaller()
+        # `stack_info=True` would log the stack of this thread instead of the blocked one.
+        record = logger.makeRecord(
+            logger.name,
+            logging.WARNING,
+            path,
+            line,
+            "%s blocks the event loop for more than %g s; use @rpcfw.method(offload='thread') or await in between",
+            (self._culprit(frame), self.threshold_s),
+            None,
+            function,
+            sinfo=f"Stack (most recent call last):\n{stack}",
         )
+        logger.handle(record)
 
     def _culprit(self, frame: FrameType | None) -> str:
         while frame is not None:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import rpcfw
+from rpcfw._cli.serve.log import LineFormatter
 
 THRESHOLD_S = 0.05
 
@@ -27,7 +28,7 @@ class Told(logging.Handler):
             record.getMessage().startswith("tests.Sleeper/")
             and "blocks the event loop" in record.getMessage()
         ):
-            self.messages.append(record.getMessage())
+            self.messages.append(LineFormatter().format(record))
             self.event.set()
 
 
@@ -61,7 +62,7 @@ async def test_a_handler_that_blocks_the_loop_is_named_while_it_blocks(told: Tol
         assert await client.stub(Sleeper).block()  # only the report can have ended it
     assert len(told.messages) == 1
     assert told.messages[0].startswith("tests.Sleeper/block blocks the event loop for more than 0.05 s")
-    assert "self.told.event.wait" in told.messages[0]  # the line it hangs in
+    assert "return self.told.event.wait(20)" in map(str.strip, told.messages[0].splitlines())
     assert "offload='thread'" in told.messages[0]
 
 
