@@ -13,6 +13,7 @@ import sys
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.transport.descriptors import is_among_last
+from rpcfw.transport.forks import close_on_fork
 from rpcfw.transport.link import ReceiverFactory
 
 logger = get_logger("rpcfw")
@@ -43,6 +44,7 @@ class Acceptor:
     ) -> None:
         listening.setblocking(False)
         self._loop = asyncio.get_running_loop()
+        close_on_fork(listening, self._loop)
         self._listening = listening
         self._receiver = receiver
         self._tls = tls
@@ -89,6 +91,7 @@ class Acceptor:
                 link.close()
                 continue
             link.setblocking(False)
+            close_on_fork(link, self._loop)
             opening = self._loop.create_task(self._open(link))
             self._opening.add(opening)
             opening.add_done_callback(self._opening.discard)

@@ -14,6 +14,7 @@ from typing import Any
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport.failure import connecting, unlistenable
+from rpcfw.transport.forks import close_on_fork
 
 MAX_DATAGRAM_BYTES = 65_507
 """The longest datagram of UDP over IPv4 (RFC 768, RFC 791: 65,535 less both headers). On real networks, up to 1,200
@@ -48,6 +49,7 @@ class DatagramTransport:
             transport, _ = await loop.create_datagram_endpoint(
                 receiver, remote_addr=(endpoint.host, endpoint.port)
             )
+        close_on_fork(transport.get_extra_info("socket"), loop)
         return DatagramLink(endpoint, transport)
 
     async def listen(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramListener:
@@ -60,6 +62,7 @@ class DatagramTransport:
         except (OSError, UnicodeError) as error:
             wrapped = error.__cause__  # uvloop wraps the system's error in one without an errno
             raise unlistenable(endpoint, wrapped if isinstance(wrapped, OSError) else error) from error
+        close_on_fork(transport.get_extra_info("socket"), loop)
         port = transport.get_extra_info("sockname")[1]
         return DatagramListener(dataclasses.replace(endpoint, port=port), transport)
 

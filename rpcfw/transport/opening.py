@@ -11,6 +11,7 @@ from typing import cast
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.failure import connecting
+from rpcfw.transport.forks import close_on_fork
 from rpcfw.transport.link import Link, ReceiverFactory
 
 Dial = Callable[[Callable[[], asyncio.BufferedProtocol]], Awaitable[object]]
@@ -24,6 +25,8 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
         async with connecting(endpoint, timeout_s):
             await dial(lambda: first)
         assert first.link is not None
+        if not first.link.is_closing():
+            close_on_fork(first.link.get_extra_info("socket"), asyncio.get_running_loop())
         return first.link
     except BaseException:
         first.shut()

@@ -7,6 +7,7 @@ number of each signal to a file descriptor at once (`signal.set_wakeup_fd`), whi
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import signal
@@ -15,6 +16,8 @@ import threading
 from collections.abc import Callable, Iterator
 from types import FrameType, TracebackType
 from typing import Any, Self
+
+from rpcfw.transport.forks import close_on_fork
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 SAME_REQUEST_S = 1.0
@@ -42,11 +45,18 @@ def blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
+def _ignore_stop_signals() -> None:
+    # A late signal must not interrupt the exit. The interpreter removes handlers when it exits, but keeps SIG_IGN.
+    if threading.current_thread() is threading.main_thread():
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+
+
 class SignalListener:
     """Calls `hear` with the number of each stop signal, in a thread of its own. Enter it in the main thread.
 
     From then on these signals have no other effect, and none is lost. Without a handler, a process that is PID 1 of a
-    container would never notice them.
+    container would never notice them. A forked child gets the previous handlers back.
 
     Attributes:
         hear: the function to call; it may be replaced.
@@ -59,6 +69,8 @@ class SignalListener:
         self._handlers: dict[signal.Signals, Any] = {}
         self._wakeup_fd = -1
         self._others: list[int] = []
+        self._pid: int | None = None
+        self._forking = threading.local()
         self._thread = threading.Thread(target=self._listen, name="rpcfw-signals", daemon=True)
 
     def __enter__(self) -> Self:
@@ -66,6 +78,12 @@ class SignalListener:
         self._thread.start()
         self._handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
         self._handle()
+        self._pid = os.getpid()
+        close_on_fork(self._received)
+        close_on_fork(self._written)
+        os.register_at_fork(
+            before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._reset_in_child
+        )
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # see `blocked`
         return self
 
@@ -73,11 +91,9 @@ class SignalListener:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None:
-            # The process ends now, and a late signal must not interrupt that. The interpreter removes handlers when it
-            # exits, but keeps SIG_IGN.
-            for number in STOP_SIGNALS:
-                signal.signal(number, signal.SIG_IGN)
+            atexit.register(_ignore_stop_signals)  # until then, a signal can end the wait for other threads
             return
+        self._pid = None
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(self._wakeup_fd)
@@ -102,6 +118,22 @@ class SignalListener:
         with contextlib.suppress(OSError):
             self._others.append(os.dup(other))  # the copy stays valid when the loop closes its own descriptor
         return True
+
+    def _before_fork(self) -> None:
+        # A signal that is sent to the child right away has to wait until the child has its own handlers.
+        if self._pid == os.getpid():
+            self._forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+    def _after_fork(self) -> None:
+        if (mask := vars(self._forking).pop("mask", None)) is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _reset_in_child(self) -> None:
+        if hasattr(self._forking, "mask"):
+            signal.set_wakeup_fd(-1)
+            for number, handler in self._handlers.items():
+                signal.signal(number, handler)
+        self._after_fork()
 
     def _handle(self) -> None:
         for number in STOP_SIGNALS:

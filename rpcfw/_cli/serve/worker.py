@@ -24,6 +24,7 @@ from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
 from rpcfw._core.endpoint import Endpoint
+from rpcfw.transport.forks import close_on_fork
 
 
 def main(descriptor: str, options_json: str) -> None:
@@ -31,6 +32,7 @@ def main(descriptor: str, options_json: str) -> None:
     options = RunOptions(**json.loads(options_json))
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
+    close_on_fork(link)
     reserved: Future[Sequence[str]] = Future()
     telling: list[asyncio.Task[None]] = []
 
