@@ -9,9 +9,11 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from prometheus_client import REGISTRY, Gauge
 from prometheus_client.parser import text_string_to_metric_families
 
 import rpcfw
+from rpcfw._cli.serve.metrics import collect_metrics, serve_metrics_to_supervisor, sockets
 from tests.cli.conftest import TIMEOUT_S, Start
 
 
@@ -106,6 +108,22 @@ async def test_the_page_includes_calls_that_the_program_makes(start: Start, fold
     )
     (made,) = re.findall(r'rpc_client_call_duration_seconds_count{.*"shop.Orders/nothing".*} (.*)', text)
     assert float(made) == 1
+
+
+async def test_a_worker_label_of_the_program_is_kept_as_exported_worker() -> None:
+    gauge = Gauge("test_jobs", "Jobs.", ["worker"])
+    gauge.labels("mail").set(1)
+    gauge.labels("video").set(2)
+    try:
+        with sockets() as folder:
+            async with serve_metrics_to_supervisor(str(folder / "1")):
+                (jobs,) = [metric for metric in await collect_metrics(folder) if metric.name == "test_jobs"]
+    finally:
+        REGISTRY.unregister(gauge)
+    assert [sample.labels for sample in jobs.samples] == [
+        {"worker": "1", "exported_worker": "mail"},
+        {"worker": "1", "exported_worker": "video"},
+    ]
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._cli.output import CommandError, Exit, say
+from rpcfw.transport.forks import close_on_fork
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -88,6 +89,7 @@ async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
     async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         from prometheus_client import REGISTRY
 
+        close_on_fork(writer.get_extra_info("socket"))
         with contextlib.suppress(ConnectionError):
             families = [_as_plain_data(metric) for metric in REGISTRY.collect()]
             writer.write(await asyncio.to_thread(lambda: json.dumps(families).encode()))
@@ -95,6 +97,7 @@ async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
         writer.close()
 
     server = await asyncio.start_unix_server(tell, path)
+    close_on_fork(server.sockets[0])
     try:
         yield
     finally:
@@ -107,7 +110,10 @@ def _as_plain_data(metric: Metric) -> list[Any]:
 
 
 async def collect_metrics(folder: Path) -> Iterable[Metric]:
-    """Collect the metrics of all workers. Each sample gets the label ``worker``."""
+    """Collect the metrics of all workers. Each sample gets the label ``worker``.
+
+    A program's own label of that name becomes ``exported_worker``, as it does when Prometheus resolves such a conflict.
+    """
     from prometheus_client.core import GaugeMetricFamily, Metric
 
     paths = [folder / name for name in sorted(os.listdir(folder), key=int)]
@@ -123,8 +129,15 @@ async def collect_metrics(folder: Path) -> Iterable[Metric]:
             if metric is None:
                 metric = found[name] = Metric(name, description, kind, unit)
             for sample, labels, value in samples:
-                metric.add_sample(sample, {**labels, "worker": path.name}, value)
+                metric.add_sample(sample, _with_worker(labels, path.name), value)
     return found.values()
+
+
+def _with_worker(labels: dict[str, str], number: str) -> dict[str, str]:
+    name = "worker"
+    while name in labels:
+        name = f"exported_{name}"
+    return {name if key == "worker" else key: value for key, value in labels.items()} | {"worker": number}
 
 
 async def _read(path: Path) -> list[Any] | None:
