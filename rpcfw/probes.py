@@ -7,8 +7,9 @@ each check if one fails or with ``?verbose``. The status of each service comes f
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
@@ -68,7 +69,59 @@ class Check:
         return f"[-]{self.name} failed: {self.problem}" if self.problem else f"[+]{self.name} ok"
 
 
-class Probes:
+class ServerChecks:
+    """The checks behind `Probes`, without HTTP. Internal: `rpcfw run` answers them from another thread."""
+
+    def __init__(
+        self,
+        server: ProbedServer,
+        memberships: Sequence[ProbedRegistration],
+        max_lag_s: float | None = MAX_LAG_S,
+    ) -> None:
+        self._served = server
+        self._memberships = memberships
+        self._max_lag_s = max_lag_s
+        self._lag = LagMeter(_LAG_INTERVAL_S)
+        self._draining = False
+        server.before_drain(self._begin_drain)
+
+    def alive(self) -> list[Check]:
+        """The checks of ``/livez``."""
+        limit_s, lag_s = self._max_lag_s, self._lag.lag_s
+        late = limit_s is not None and lag_s > limit_s
+        problem = f"it lags by {lag_s * 1000:,.0f} ms; a handler blocks it, or the server is overloaded"
+        return [Check("loop", problem if late else "")]
+
+    def ready(self) -> list[Check]:
+        """The checks of ``/readyz``."""
+        served, health = self._served, self._served.health
+        checks = [
+            Check("listening", "" if served.endpoints else "the server does not listen yet"),
+            Check("draining", "the server is shutting down" if self._draining or health.ended else ""),
+        ]
+        for name in health.services():
+            status = health.status(name)
+            checks.append(Check(f"service {name}", "" if status is Status.SERVING else status.value))
+        if self._memberships:
+            missing = sum(not membership.registered.is_set() for membership in self._memberships)
+            problem = f"{missing} of {len(self._memberships)} registries do not list the server yet"
+            checks.append(Check("registered", problem if missing else ""))
+        return checks
+
+    @contextlib.contextmanager
+    def measuring_lag(self) -> Iterator[None]:
+        """Measure the lag of the running loop during a ``with`` block."""
+        self._lag.start()
+        try:
+            yield
+        finally:
+            self._lag.stop()
+
+    async def _begin_drain(self) -> None:
+        self._draining = True
+
+
+class Probes(ServerChecks):
     """Answers ``/livez`` and ``/readyz`` for a server. Use it as ``async with``, best outside that of the server.
 
         server = rpcfw.serve(Shop())
@@ -104,49 +157,20 @@ class Probes:
     ) -> None:
         if max_lag_s is not None and not max_lag_s > 0:
             raise ValueError(f"max_lag_s={max_lag_s!r} must be more than 0 seconds, or None")
-        self._pages = PageServer(
-            listen,
-            {
-                "/livez": self._answer("livez", self.alive),
-                "/healthz": self._answer("healthz", self.alive),
-                "/readyz": self._answer("readyz", self.ready),
-            },
-            what="probes",
-        )
-        self._served = server
-        self._memberships = memberships
-        self._max_lag_s = max_lag_s
-        self._lag = LagMeter(_LAG_INTERVAL_S)
-        self._draining = False
-        server.before_drain(self._begin_drain)
+
+        async def alive() -> list[Check]:
+            return self.alive()
+
+        async def ready() -> list[Check]:
+            return self.ready()
+
+        self._pages = probe_pages(listen, alive, ready)
+        super().__init__(server, memberships, max_lag_s)
 
     @property
     def address(self) -> str:
         """Host and port, the actual one once it listens: ``127.0.0.1:8080``."""
         return self._pages.address
-
-    def alive(self) -> list[Check]:
-        """The checks of ``/livez``."""
-        limit_s, lag_s = self._max_lag_s, self._lag.lag_s
-        late = limit_s is not None and lag_s > limit_s
-        problem = f"it lags by {lag_s * 1000:,.0f} ms; a handler blocks it, or the server is overloaded"
-        return [Check("loop", problem if late else "")]
-
-    def ready(self) -> list[Check]:
-        """The checks of ``/readyz``."""
-        served, health = self._served, self._served.health
-        checks = [
-            Check("listening", "" if served.endpoints else "the server does not listen yet"),
-            Check("draining", "the server is shutting down" if self._draining or health.ended else ""),
-        ]
-        for name in health.services():
-            status = health.status(name)
-            checks.append(Check(f"service {name}", "" if status is Status.SERVING else status.value))
-        if self._memberships:
-            missing = sum(not membership.registered.is_set() for membership in self._memberships)
-            problem = f"{missing} of {len(self._memberships)} registries do not list the server yet"
-            checks.append(Check("registered", problem if missing else ""))
-        return checks
 
     async def __aenter__(self) -> Self:
         await self._pages.__aenter__()
@@ -159,19 +183,20 @@ class Probes:
         self._lag.stop()
         await self._pages.__aexit__(kind, error, trace)
 
-    async def _begin_drain(self) -> None:
-        self._draining = True
 
-    def _answer(
-        self, name: str, look: Callable[[], list[Check]]
-    ) -> Callable[[web.BaseRequest], Awaitable[web.Response]]:
-        async def answer(request: web.BaseRequest) -> web.Response:
-            from aiohttp import web
+def probe_pages(
+    listen: str, alive: Callable[[], Awaitable[list[Check]]], ready: Callable[[], Awaitable[list[Check]]]
+) -> PageServer:
+    """Create the HTTP server that answers probes with the results of these functions. Internal."""
 
-            status, text = _response(name, look(), verbose="verbose" in request.query)
-            return web.Response(status=status, text=text)
+    async def answer(request: web.BaseRequest) -> web.Response:
+        from aiohttp import web
 
-        return answer
+        checks = await (ready if request.path == "/readyz" else alive)()
+        status, text = _response(request.path[1:], checks, verbose="verbose" in request.query)
+        return web.Response(status=status, text=text)
+
+    return PageServer(listen, dict.fromkeys(("/livez", "/healthz", "/readyz"), answer), what="probes")
 
 
 def _response(name: str, checks: Sequence[Check], *, verbose: bool) -> tuple[int, str]:

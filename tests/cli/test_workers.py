@@ -140,6 +140,49 @@ async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
 
 
 @pytest.mark.slow
+def test_worker_timeout_replaces_a_worker_that_hangs(start: Start) -> None:
+    running = start("run", "shop.py", *FREE_PORT, "--worker-timeout", "0.5")
+    endpoint, pid = running.serving()
+    os.kill(pid, signal.SIGSTOP)
+    assert f"(pid {pid}) has not responded for 0.5 s" in running.wait_for("--worker-timeout")
+    replaced_at, replacement = running.serving()
+    assert (replaced_at, replacement != pid) == (endpoint, True)
+
+
+async def test_worker_timeout_counts_neither_the_startup_nor_shorter_pauses(
+    virtual_clock: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines: asyncio.Queue[bytes] = asyncio.Queue()
+    killed = asyncio.Event()
+    worker: Any = StubWorker(1, serves=True)
+    worker.line, worker.ended, worker.kill = lines.get, asyncio.Event().wait, killed.set
+
+    async def begin(number: int, options: RunOptions) -> Any:
+        return worker
+
+    monkeypatch.setattr(WorkerProcess, "start", begin)
+    options = RunOptions("shop.py", worker_timeout_s=3)
+    supervisor = Supervisor(options, 1, RegistrationOptions(), contextlib.ExitStack())
+    signals: Any = types.SimpleNamespace(take_over=lambda: None)
+    running = asyncio.create_task(supervisor.run(signals))
+    for silent_s, line in (60, worker.words.pop()), (3.5, b""), (3.5, b""):
+        await asyncio.sleep(silent_s)
+        lines.put_nowait(line)
+    assert not killed.is_set()
+    await asyncio.sleep(4.5)
+    assert killed.is_set()
+    running.cancel()
+    await asyncio.wait([running])
+
+
+@pytest.mark.parametrize("arguments", [("0",), ("nan",), ("5", "--reload")])
+def test_an_unusable_worker_timeout_is_rejected(rpcfw: Rpcfw, arguments: tuple[str, ...]) -> None:
+    done = rpcfw("run", "shop.py", "--worker-timeout", *arguments)
+    assert done.code == 2
+    assert "--worker-timeout" in done.err
+
+
+@pytest.mark.slow
 def test_a_stopped_worker_is_named_and_no_other(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--workers", "2")
     _, (stopped, _) = serving(running, 2)

@@ -33,6 +33,13 @@ def run(  # noqa: PLR0913  # an option each
     workers: Annotated[
         int, typer.Option("--workers", "-w", min=1, metavar="N", help="Processes that share the port.")
     ] = 1,
+    worker_timeout: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="Replace a worker whose event loop is blocked for this long. Default: never",
+        ),
+    ] = None,
     dev: Annotated[
         bool, typer.Option("--dev", help="Send tracebacks to callers. Not in production.")
     ] = False,
@@ -121,10 +128,19 @@ def run(  # noqa: PLR0913  # an option each
         registration = RegistrationOptions(
             register or (), advertise or (), weight, labels_of(label or ()), probes
         )
-        chosen = RunOptions(target, listen or [], grace, dev, uvloop, debug, registration, metrics, reload)
+        chosen = RunOptions(
+            target, listen or [], grace, dev, uvloop, debug, registration, metrics, reload, worker_timeout
+        )
         if reload and workers > 1:
             raise CommandError("--reload is for one process: leave out --workers", Exit.USAGE)
-        if workers == 1 and not reload:
+        if worker_timeout is not None and not worker_timeout > 0:
+            raise CommandError(
+                f"--worker-timeout {worker_timeout:g} must be more than 0 seconds; omit it for no timeout",
+                Exit.USAGE,
+            )
+        if worker_timeout is not None and reload:
+            raise CommandError("--worker-timeout cannot be combined with --reload", Exit.USAGE)
+        if workers == 1 and not reload and worker_timeout is None:
             run_here(chosen)
         else:
             from rpcfw._cli.serve.supervisor import run_workers

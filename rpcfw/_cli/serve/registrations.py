@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -22,6 +22,7 @@ from rpcfw._core.endpoint import without_password as shown
 if TYPE_CHECKING:
     from rpcfw import Server
     from rpcfw._server.registration import ServiceRegistration
+    from rpcfw.probes import ServerChecks
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class Registrations:
     """The registrations and probes of a server. Enter it before the server starts, and leave it after the server has
     ended.
 
-    Probes are answered all the time. Registrations begin with `register` and end when the server starts to drain.
+    Registrations begin with `register` and end when the server starts to drain.
 
     Raises:
         CommandError: an option cannot be used.
@@ -98,23 +99,24 @@ class Registrations:
             if why:
                 raise CommandError(f"--register {shown(url)}: {why}")
 
-    async def __aenter__(self) -> Self:
-        if self._options.probes:
+    def checks(self) -> ServerChecks:
+        """Create the liveness and readiness checks of the server and its registrations."""
+        from rpcfw.probes import ServerChecks
+
+        return ServerChecks(self._server, [membership for _, membership in self._memberships])
+
+    async def answer_probes(self) -> None:
+        """Answer probes on the running loop until this context is left, if the options ask for it."""
+        if listen := self._options.probes:
             from rpcfw.probes import Probes
 
             memberships = [membership for _, membership in self._memberships]
-            try:
-                probes = Probes(self._server, self._options.probes, memberships=memberships)
-            except ValueError as error:
-                raise CommandError(f"--probes {error}", Exit.USAGE) from error
-            except ImportError as error:
-                raise CommandError(str(error)) from error
-            try:
+            with probe_errors(listen):
+                probes = Probes(self._server, listen, memberships=memberships)
                 await self._stack.enter_async_context(probes)
-            except OSError as error:
-                told = error.strerror or str(error)
-                raise CommandError(f"--probes {self._options.probes}: {told}") from error
             say(f"probes: http://{probes.address}/livez and /readyz")
+
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(
@@ -144,6 +146,19 @@ class Registrations:
                 say(f"registered at {shown(url)}")
             else:
                 say(f"not registered at {shown(url)} yet: it cannot be reached; retrying")
+
+
+@contextlib.contextmanager
+def probe_errors(listen: str) -> Iterator[None]:
+    """Convert the errors of starting probes at this address to CommandError."""
+    try:
+        yield
+    except ValueError as error:
+        raise CommandError(f"--probes {error}", Exit.USAGE) from error
+    except ImportError as error:
+        raise CommandError(str(error)) from error
+    except OSError as error:
+        raise CommandError(f"--probes {listen}: {error.strerror or error}") from error
 
 
 def labels_of(pairs: Sequence[str]) -> dict[str, str]:

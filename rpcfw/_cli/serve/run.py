@@ -15,7 +15,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import rpcfw
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
@@ -25,9 +25,13 @@ from rpcfw._cli.serve.log import start_logging
 from rpcfw._cli.serve.metrics import observe, page, serve_metrics_to_supervisor
 from rpcfw._cli.serve.registrations import RegistrationOptions, Registrations
 from rpcfw._cli.serve.server_hint import hint_of
-from rpcfw._cli.serve.shutdown import Shutdown, end_in_time
+from rpcfw._cli.serve.shutdown import Shutdown
+from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._server.lifespan import failed_in
+
+if TYPE_CHECKING:
+    from rpcfw._cli.serve.probe_thread import ProbeThread
 
 GRACE_S = 10.0
 """Seconds that a drain waits for calls in progress, by default."""
@@ -49,6 +53,7 @@ class RunOptions:
         registration: registries and probes; None if another process handles them.
         metrics: host and port for Prometheus, empty for none. For a worker, the path of its socket.
         reload: restart when a source file changes.
+        worker_timeout_s: replace a worker whose event loop is blocked for this long; None to keep it.
     """
 
     target: str
@@ -60,6 +65,7 @@ class RunOptions:
     registration: RegistrationOptions | None = None
     metrics: str = ""
     reload: bool = False
+    worker_timeout_s: float | None = None
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -77,12 +83,22 @@ def run(options: RunOptions) -> None:
         if hint:
             say(*f"call it: {hint}".splitlines())
 
-    with Shutdown(say) as shutdown:
-        serve(options, tell, shutdown)
+    with Shutdown(say) as shutdown, contextlib.ExitStack() as stack:
+        probes = None
+        if options.registration and options.registration.probes:
+            from rpcfw._cli.serve.probe_thread import ProbeThread
+
+            probes = stack.enter_context(ProbeThread(options.registration.probes))
+        serve(options, tell, shutdown, probes=probes)
 
 
 def serve(
-    options: RunOptions, on_serving: OnServing, shutdown: Shutdown, *, claim: ClaimPorts | None = None
+    options: RunOptions,
+    on_serving: OnServing,
+    shutdown: Shutdown,
+    *,
+    claim: ClaimPorts | None = None,
+    probes: ProbeThread | None = None,
 ) -> None:
     """Run an event loop in this thread and serve until the process is told to stop.
 
@@ -91,6 +107,7 @@ def serve(
         on_serving: called once the server accepts calls.
         shutdown: says when to stop.
         claim: reserves ports. Given for a worker, which shares its ports with others.
+        probes: answers liveness and readiness probes.
     """
     prepare_process()
     factory = loop_factory(options.uvloop)
@@ -98,9 +115,9 @@ def serve(
     opening = load_to_serve(options.target, shutdown.patience_s)
     try:
         with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(serve_opened(opening, options, on_serving, shutdown, claim=claim))
+            runner.run(serve_opened(opening, options, on_serving, shutdown, claim=claim, probes=probes))
     except Exception as error:
-        end_in_time(Exit.FAILED)
+        shutdown.end(Exit.FAILED)
         if when := failed_in(error):
             raise CommandError(f"{options.target} failed {when}: {origin_of(error)}") from error
         raise
@@ -148,6 +165,7 @@ async def serve_opened(
     shutdown: Shutdown,
     *,
     claim: ClaimPorts | None = None,
+    probes: ProbeThread | None = None,
 ) -> None:
     """Open the target, and serve it until the process is told to stop and the server has drained."""
     shutdown.begin()
@@ -160,15 +178,18 @@ async def serve_opened(
         registrations.check([str(endpoint) for endpoint in server.listen])
         async with (
             serve_metrics_to_supervisor(options.metrics) if claim else page(options.metrics),
-            registrations as registrations,
+            registrations,
         ):
             if not server.endpoints:
                 await _start(server)
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
-                on_serving(server, _announce(server))
-                await registrations.register()
-                await server.wait_closed()
+                with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
+                    on_serving(server, _announce(server))
+                    await registrations.register()
+                    if claim is None and not shutdown.is_asked:  # a supervisor notifies for its workers
+                        notify(READY)
+                    await server.wait_closed()
                 await shutdown.finished()
                 # the server has drained, but closing its lifespan may have failed, which this raises
                 await server.drain()

@@ -21,10 +21,13 @@ from typing import Any, NoReturn, Self
 import rpcfw
 from rpcfw._cli.output import say
 from rpcfw._cli.serve.signals import SignalListener, asks_again
+from rpcfw._cli.serve.systemd import STOPPING, notify
 from rpcfw._server.lifespan import PATIENCE_S
 
 STUCK_S = 1.0
-"""Seconds to wait for threads after the server has ended. Then a handler's thread is considered stuck."""
+"""The minimum time to wait for threads after the server has ended, even if the grace period is over."""
+HOOKS_S = 2.0
+"""Seconds that `atexit` hooks may take if the process has to end without waiting for its threads."""
 CANCELLED_S = 1.5
 """Seconds after the grace period that cancelled handlers and other tasks have to end."""
 SUPERVISOR_S = 3.0
@@ -32,8 +35,11 @@ SUPERVISOR_S = 3.0
 OUTPUT_S = 1.0
 """Seconds that printing the last message may take, as the reader of the output may have stopped."""
 _STUCK = (
-    "a handler still blocks its thread after the grace period, or ignores its cancellation: ending without it"
+    "a handler still blocks its thread after the grace period, or ignores its cancellation, or another thread is "
+    "still running: ending without it"
 )
+_running_hooks = threading.RLock()
+"""Acquired, and never released, by the thread that runs the `atexit` hooks."""
 
 
 class Shutdown:
@@ -60,6 +66,7 @@ class Shutdown:
         self._has_lifespan = False
         self._ends_at: float | None = None
         self._code = 0
+        self._is_closed = False
         self._ending: list[asyncio.Task[None]] = []
 
     def __enter__(self) -> Self:
@@ -103,15 +110,25 @@ class Shutdown:
         """Wait for the end of the drain, if one has started."""
         await asyncio.gather(*self._ending)
 
-    def end(self) -> None:
-        """End the process after everything has closed, without waiting for stuck threads."""
-        if self._code:
+    def end(self, code: int = 0) -> None:
+        """Prepare the exit after everything has closed. Other threads get the rest of the grace period.
+
+        Args:
+            code: the exit code if they do not finish in that time.
+        """
+        if self._code and not code:
             end_now(self._code)
-        end_in_time()
+        self._is_closed = True
+        if self._ends_at is not None:
+            left_s = self._ends_at - monotonic()
+        else:
+            left_s = 0.0 if self._server is None else self._server.grace_s
+        _join_threads_within(max(left_s, STUCK_S), code)
 
     def _signalled(self, number: signal.Signals) -> None:
         if self._supervised:
-            _after(SUPERVISOR_S, self.drain, number.name)
+            if not self._is_closed:
+                _after(SUPERVISOR_S, self.drain, number.name)
         elif self._asked_at is None:
             self.drain(number.name)
         elif asks_again(number, monotonic() - self._asked_at):
@@ -125,17 +142,21 @@ class Shutdown:
             if self._asked_at is not None:
                 return
             self._asked_at = monotonic()
+            if self._is_closed:
+                return
+            if not self._supervised:
+                notify(STOPPING)
             if self._loop is None or self._serving is None:
                 end_now(0, lambda: self._tell(f"{reason}: ending before it has served"))
             server = self._server
         if server is None:
             self._tell(f"{reason}: ending before it has served")
-            _after(CANCELLED_S + PATIENCE_S, end_now, 0)
+            _end_after(CANCELLED_S + PATIENCE_S)
             self._on_loop(self._serving.cancel)
             return
         grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
         self._ends_at = self._asked_at + grace_s
-        _after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0), _end_stuck)
+        _end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
         self._tell(f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; again to end at once")
         self._on_loop(self._run, server.drain, grace_s)
 
@@ -144,7 +165,7 @@ class Shutdown:
 
         The next request does not wait for that.
         """
-        if self._code or not self._has_lifespan or self._server is None:
+        if self._code or self._is_closed or not self._has_lifespan or self._server is None:
             end_now(code)
         self._code = code
         _after(CANCELLED_S + PATIENCE_S, end_now, code)
@@ -172,8 +193,7 @@ def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
     """
     with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads while the interpreter exits
         _after(OUTPUT_S, os._exit, code)
-    for child in multiprocessing.active_children():
-        child.kill()
+    _kill_children()
     if tell is not None:
         tell()
     sys.stdout.flush()
@@ -181,24 +201,57 @@ def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
     os._exit(code)
 
 
-def end_in_time(code: int = 0) -> None:
-    """Let the interpreter exit normally, but if a handler's thread is stuck, end the process with this code."""
-    joined = threading.Event()
-    # runs after all threads have been joined, and before handlers that were registered earlier
-    atexit.register(joined.set)
-
-    def end_if_stuck() -> None:
-        if not joined.wait(STUCK_S):
-            _end_stuck(code)
-
-    threading.Thread(target=end_if_stuck, name="rpcfw-end", daemon=True).start()
+def _kill_children() -> None:
+    for child in multiprocessing.active_children():
+        child.kill()
 
 
-def _after(delay_s: float, function: Callable[..., object], *arguments: object) -> None:
+def _after(delay_s: float, function: Callable[..., object], *arguments: object) -> threading.Timer:
     timer = threading.Timer(delay_s, function, arguments)
     timer.daemon = True
     timer.start()
+    return timer
 
 
-def _end_stuck(code: int = 0) -> None:
-    end_now(code, lambda: say(_STUCK))
+def _end_after(delay_s: float) -> None:
+    """Run the `atexit` hooks and end the process after a delay, even if the main thread is blocked."""
+    # Both timers start now, because Python 3.12 cannot start threads while the interpreter exits.
+    _after(delay_s, _end_stuck, 0)
+    _after(delay_s + HOOKS_S, end_now, 0)
+
+
+def _join_threads_within(timeout_s: float, code: int) -> None:
+    """Limit how long the exiting interpreter waits for other threads. Call it in the main thread."""
+
+    def joined() -> None:
+        if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGURG, signal.SIG_DFL)
+            for timer in timers:
+                timer.cancel()
+
+    def timed_out(*_: object) -> None:
+        atexit.unregister(joined)
+        _end_stuck(code)
+
+    # A signal interrupts the main thread's wait, because hooks may use objects that only work in that thread.
+    signal.signal(signal.SIGURG, timed_out)
+    timers = [
+        _after(timeout_s, signal.pthread_kill, threading.get_ident(), signal.SIGURG),
+        _after(timeout_s + HOOKS_S, end_now, code),
+    ]
+    if timeout_s > STUCK_S:
+        timers.append(_after(STUCK_S, _report_threads, timeout_s - STUCK_S))
+    atexit.register(joined)  # runs after all threads have been joined, and before earlier hooks
+
+
+def _end_stuck(code: int) -> None:
+    _kill_children()  # the hook of multiprocessing would wait for them
+    if _running_hooks.acquire(blocking=False):
+        atexit._run_exitfuncs()  # the interpreter would only run them after joining every thread
+        end_now(code, lambda: say(_STUCK))
+
+
+def _report_threads(left_s: float) -> None:
+    main = threading.main_thread()
+    if names := [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]:
+        say(f"waiting up to {left_s:.0f} s for threads to finish: {', '.join(names)}")

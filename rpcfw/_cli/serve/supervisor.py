@@ -26,6 +26,7 @@ from rpcfw._cli.serve.run import GRACE_S, LATE_S, RunOptions
 from rpcfw._cli.serve.shutdown import end_now
 from rpcfw._cli.serve.signals import SignalListener, asks_again
 from rpcfw._cli.serve.source_watch import SourceWatch
+from rpcfw._cli.serve.systemd import READY, STOPPING, notify
 from rpcfw._cli.serve.worker_group import WorkerGroup
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, WorkerStatus, message_of
 from rpcfw._cli.serve.worker_process import WorkerProcess, exit_reason
@@ -111,9 +112,12 @@ class Supervisor:
         """
         endpoints = without_overlap([Endpoint.parse(url) for url in listen])
         reserved = [
-            # With --reload there is one process at a time, so any endpoint will do. A port stays reserved between two
-            # processes.
-            str(endpoint if self._watch and endpoint.scheme in _UNSHARED else reserve(endpoint, self._held))
+            # With one process at a time, any endpoint will do. A port stays reserved between two processes.
+            str(
+                endpoint
+                if self._count == 1 and endpoint.scheme in _UNSHARED
+                else reserve(endpoint, self._held)
+            )
             for endpoint in endpoints
         ]
         self._registrations.check(reserved)
@@ -126,6 +130,7 @@ class Supervisor:
         Raises the error of a registry or a probe that cannot be used.
         """
         async with page(self._metrics, self._sockets), self._registrations as registrations:
+            await registrations.answer_probes()
             loop = asyncio.get_running_loop()
 
             def pass_on(number: signal.Signals) -> None:
@@ -155,6 +160,8 @@ class Supervisor:
             await registrations.register()
         except Exception as error:
             self._fail(error)
+        if not self._ending.is_set():
+            notify(READY)
 
     async def _keep_running(self, number: int) -> None:
         """Keep one worker running, and replace it when it crashes."""
@@ -238,7 +245,8 @@ class Supervisor:
             self._served.add(worker.number)
             if len(self._served) == self._count:
                 if self._watch is None:
-                    say(f"{self._count} workers serve (supervisor pid {os.getpid()})")
+                    serving = "1 worker serves" if self._count == 1 else f"{self._count} workers serve"
+                    say(f"{serving} (supervisor pid {os.getpid()})")
                 if status.hint:
                     say(*f"call {'it' if self._watch else 'them'}: {status.hint}".splitlines())
                 self._all_serve.set()
@@ -255,7 +263,7 @@ class Supervisor:
         worker.order(Order(listen=self._options.listen))
 
     async def _follow_status(self, worker: WorkerProcess) -> None:
-        """Record each status that a worker reports, and say when it hangs."""
+        """Record each status that a worker reports, and report or kill it when it hangs."""
         loop, missed, hangs = asyncio.get_running_loop(), 0, False
         reading = loop.create_task(worker.line())
         try:
@@ -263,13 +271,15 @@ class Supervisor:
                 await asyncio.wait([reading], timeout=HEARTBEAT_S)
                 if not reading.done():
                     missed += 1
+                    if self._kill_if_timed_out(worker, missed):
+                        return
                     # with --reload it may stand in a debugger
                     if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
                         hangs = True
                         self._group.set_hanging(worker.number, hangs)
                         say(
                             f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and the system still gives it "
-                            "connections; if it does not go on, end it with kill -9, and a new one starts"
+                            "connections; --worker-timeout replaces such workers, and so does kill -9"
                         )
                     continue
                 if (line := reading.result()) is None:
@@ -285,6 +295,16 @@ class Supervisor:
             reading.cancel()
             await asyncio.wait([reading])  # it must not read from a link that is closed
 
+    def _kill_if_timed_out(self, worker: WorkerProcess, missed: int) -> bool:
+        """Kill a worker that has missed heartbeats for longer than the timeout. Returns whether it was killed."""
+        timeout_s = self._options.worker_timeout_s
+        # The loop may have run for one more interval after its last heartbeat. During a drain, the grace applies.
+        if timeout_s is None or (missed - 1) * HEARTBEAT_S < timeout_s or self._ending.is_set():
+            return False
+        say(f"{worker} has not responded for {timeout_s:g} s (--worker-timeout); killing it")
+        worker.kill()
+        return True
+
     def _fail(self, error: Exception) -> None:
         """Stop because of this error, which `run` raises at the end."""
         if self._failure is None:
@@ -297,6 +317,7 @@ class Supervisor:
             self._asked_at = now
             if not self._ending.is_set():
                 self._ending.set()
+                notify(STOPPING)
                 draining = f"draining {self._counted()}, up to {self._grace_s:g} s"
                 say(f"{number.name}: {draining}; again to end at once")
                 self._leaving = asyncio.get_running_loop().create_task(self._leave())

@@ -1,0 +1,25 @@
+"""Notifications for systemd units with ``Type=notify``, as specified in sd_notify(3)."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from rpcfw._cli.output import say
+
+READY = "READY=1"
+STOPPING = "STOPPING=1"
+_TIMEOUT_S = 1.0
+
+
+def notify(state: str) -> None:
+    """Send a state to the service manager, if there is one. A failure is printed and does not stop the server."""
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.settimeout(_TIMEOUT_S)
+            sender.sendto(state.encode(), f"\0{address[1:]}" if address.startswith("@") else address)
+    except OSError as error:
+        say(f"warning: cannot send {state} to NOTIFY_SOCKET={address}: {error.strerror or error}")
