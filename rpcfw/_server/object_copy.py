@@ -9,14 +9,15 @@ import contextlib
 import importlib
 import inspect
 import io
-import logging
 import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
 import threading
 import types
 from collections.abc import Mapping
 from typing import Any, NamedTuple, NoReturn
 
-logger = logging.getLogger("rpcfw")
+from rpcfw._core.text.logs import get_logger
+
+logger = get_logger("rpcfw")
 
 _MAX_REBUILT_BYTES = 1 << 20
 """If the constructor has no parameters, larger attributes are left to it instead of being copied."""

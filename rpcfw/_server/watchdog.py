@@ -7,6 +7,7 @@ blocked. asyncio's own warning about slow callbacks only comes afterwards.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import threading
 import traceback
