@@ -68,6 +68,16 @@ def test_a_thread_pool_job_gets_the_grace_period(start: Start, folder: Path) -> 
     assert running.lines[-2:] == ["job done", "hook ran in MainThread"]
 
 
+def test_a_failed_import_ends_the_process_although_it_has_started_a_thread(
+    start: Start, folder: Path
+) -> None:
+    (folder / "app.py").write_text(f"{APP}\nidle()\nraise KeyError('DATABASE_URL')")
+    running = start("run", "app.py")
+    assert running.code() == 1
+    assert "DATABASE_URL" in running.text
+    assert "hook ran in MainThread" in running.lines
+
+
 def test_a_second_signal_ends_the_wait_for_threads(start: Start, folder: Path) -> None:
     running = stopped(start, folder, "idle", "600")
     running.wait_for("for threads to finish")

@@ -13,6 +13,7 @@ import gc
 import io
 import os
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
@@ -111,8 +112,14 @@ def serve(
     """
     prepare_process()
     factory = loop_factory(options.uvloop)
-    # before a loop runs, as importing a module may run one
-    opening = load_to_serve(options.target, shutdown.patience_s)
+    threads = set(threading.enumerate())
+    try:
+        # before a loop runs, as importing a module may run one
+        opening = load_to_serve(options.target, shutdown.patience_s)
+    except BaseException:
+        if any(not thread.daemon for thread in set(threading.enumerate()) - threads):
+            shutdown.end(Exit.FAILED)  # the module has started a thread that would keep the process alive
+        raise
     try:
         with asyncio.Runner(loop_factory=factory) as runner:
             runner.run(serve_opened(opening, options, on_serving, shutdown, claim=claim, probes=probes))
