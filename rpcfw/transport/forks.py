@@ -46,7 +46,7 @@ def _identity(descriptor: int) -> tuple[int, int] | None:
 
 def _close_in_child() -> None:
     for descriptor, (identity, owner) in list(_sockets.items()):
-        loop = owner and owner()
+        loop = None if owner is None else owner()
         if (loop is None or loop.is_running()) and _identity(descriptor) == identity:
             del _sockets[descriptor]
             # The number stays taken, because the inherited socket object may still close it.
