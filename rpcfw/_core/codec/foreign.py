@@ -25,7 +25,8 @@ from rpcfw._core.codec.structure import (
 )
 from rpcfw._core.hints import aliased, is_alias, parts_of
 
-_ALL_SORTS: tuple[Sort, ...] = ("dataclass", "struct", "model", "typed dict", "named tuple")
+_OUTSIDE_MODELS: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
+_ALL_SORTS: tuple[Sort, ...] = (*_OUTSIDE_MODELS, "model")
 _ENCODINGS = frozenset({"EncodedBytes", "EncodedStr", "Json", "ImportString"})
 _WRITTEN_AS_TEXT = frozenset({"_BaseUrl", "_BaseMultiHostUrl", "NameEmail"})
 _TEXT_LIKE = (
@@ -126,9 +127,6 @@ def holds_encoded(declared: Any) -> bool:
 def holds_foreign(declared: Any) -> bool:
     """Return whether a type contains a type that pydantic must read, outside of models."""
     return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
-
-
-_OUTSIDE_MODELS = tuple(sort for sort in _ALL_SORTS if sort != "model")
 
 
 @remembered

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.structure import sort_of
-from rpcfw._core.codec.unset import PREFIX, is_marked, without_marks
+from rpcfw._core.codec.unset import PREFIX, expose_marks, is_marked, without_marks
 
 Schema = Mapping[str, Any]
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
@@ -181,7 +181,7 @@ class UnsetFields(_Walker):
         if key not in self._defaults:
             self._defaults[key] = self._encoded_default(field, is_empty)
         default = self._defaults[key]
-        return default is not None and default == self._encode(without_marks(value) if value else value)
+        return default is not None and default == self._encode(value)
 
     def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
         """Return None if the field must be passed to pydantic: its default varies, or a union may need it as a tag.
@@ -198,7 +198,7 @@ class UnsetFields(_Walker):
             data = self._encode(schema["default"] if factory is None else factory())
         except (NotImplementedError, OverflowError, TypeError, ValueError):
             return None
-        return self._encode(msgspec.msgpack.decode(data))
+        return self._encode(msgspec.msgpack.decode(expose_marks(data) or data))
 
     def _forget(self, result: Any, value: Any) -> None:
         """Remove the marked fields from `model_fields_set` in all models of a result."""

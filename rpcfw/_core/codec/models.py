@@ -120,7 +120,7 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
                 packed[name] = field
         for mode, names in groups:
             # pydantic does not validate defaults, so they need not fit the field's serializer
-            unset = names - value.__pydantic_fields_set__ - customized
+            unset = names - getattr(value, "__pydantic_fields_set__", names) - customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | serialize(value, mode=mode, include=names - empty.keys(), warnings=not unset)
         return {**packed, **(value.__pydantic_extra__ or {})} if keeps_more else packed

@@ -45,8 +45,9 @@ def marked_name(name: str) -> Any:
 
 def with_marks(model: Any, fields: Any) -> Any:
     """Return the serialized fields of a model instance, with the names of the unset ones marked."""
-    given, declared = model.__pydantic_fields_set__, type(model).__pydantic_fields__
-    if not isinstance(fields, dict) or declared.keys() <= given:
+    given = getattr(model, "__pydantic_fields_set__", None)  # an ORM may create instances without it
+    declared = type(model).__pydantic_fields__
+    if given is None or not isinstance(fields, dict) or declared.keys() <= given:
         return fields
     return {
         name if name in given or name not in declared else marked_name(name): value

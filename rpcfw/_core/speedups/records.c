@@ -356,6 +356,10 @@ static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_
 /* Return the fields of a model, with the key from `marked` for each one that is unset. Steals `fields`. */
 static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *marked) {
     PyObject *name, *value, *result = NULL, *given = PyObject_GetAttr(model, fields_set_name);
+    if (given == NULL && PyErr_ExceptionMatches(PyExc_AttributeError)) { /* an ORM may create instances without it */
+        PyErr_Clear();
+        return fields;
+    }
     if (given != NULL && PyAnySet_Check(given) && PySet_GET_SIZE(given) == PyDict_GET_SIZE(fields))
         result = Py_NewRef(fields);
     else if (given != NULL)

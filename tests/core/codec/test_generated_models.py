@@ -1,5 +1,8 @@
 """Generated models and dataclasses arrive as they do from pydantic's own round trip, on both cores."""
 
+# mypy: disable-error-code="valid-type"
+# The types are built at run time.
+
 import base64
 import dataclasses
 import datetime
@@ -103,7 +106,7 @@ async def check_class(rng: random.Random) -> None:
 
     @rpcfw.service("test.Sink")
     class Sink:
-        async def take(self, value: declared) -> None:  # type: ignore[valid-type]  # generated
+        async def take(self, value: declared) -> None:
             received.append(value)
 
     async with rpcfw.serve(Sink()) as server, rpcfw.connect(server.endpoint) as client:

@@ -85,7 +85,7 @@ async def test_results_and_declared_errors_have_masked_secrets() -> None:
 
 async def test_errors_and_logs_do_not_show_secrets(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
-    incomplete = Login.model_construct(password=SecretStr(PASSWORD))  # type: ignore[call-arg]  # no user
+    incomplete = Login.model_construct(password=SecretStr(PASSWORD))
     async with rpcfw.serve(Vault()) as server, rpcfw.connect(server.endpoint) as client:
         vault = client.stub(Vault)
         for call in (lambda: vault.deny(incomplete), lambda: vault.read_all(stream_of(incomplete))):
@@ -113,7 +113,7 @@ class Change(BaseModel):
 
 class Stamped(BaseModel, frozen=True):
     id: uuid.UUID = Field(default_factory=uuid.uuid4)
-    note: str = Field("", max_length=5)
+    note: str = Field(default="", max_length=5)
 
 
 class Cat(BaseModel, extra="forbid"):
@@ -205,6 +205,24 @@ def test_an_unset_field_keeps_the_senders_value() -> None:
     assert as_argument(Change, change).tags == ["a"]
 
 
+def test_a_message_does_not_change_the_receivers_shared_default() -> None:
+    class Note(BaseModel, frozen=True):
+        text: str = ""
+
+    class Page(BaseModel):
+        note: Note = Note(text="")
+
+    sent = Page.model_construct(_fields_set=set(), note=Note())
+    assert as_argument(Page, sent).note.model_fields_set == set()
+    assert Page().note.model_fields_set == {"text"}
+
+
+def test_a_model_that_an_orm_created_without_init_has_all_fields_set() -> None:
+    row = Change.__new__(Change)
+    row.__dict__.update(name=None, tags=[])
+    assert as_argument(Change, row).model_fields_set == {"name", "tags"}
+
+
 def test_a_subclass_keeps_its_unset_fields_unset() -> None:
     class More(Change):
         hidden: int = 1
@@ -213,7 +231,7 @@ def test_a_subclass_keeps_its_unset_fields_unset() -> None:
 
 
 def test_receivers_without_models_read_ordinary_maps() -> None:
-    plain = {"name": None, "tags": []}
+    plain: dict[str, Any] = {"name": None, "tags": []}
     assert msgspec.msgpack.decode(encode_value(Change())) == plain
     assert as_argument(Envelope, Envelope(Change(), [Change()])).anything == [plain]
     assert as_argument(Tree, Tree(anything={"a": Change()})).anything == {"a": plain}
@@ -288,6 +306,12 @@ def test_aliased_fields_arrive_with_an_own_init_or_a_wrap_validator(model: Any) 
     assert as_argument(model, value) == value
     outer: Any = pydantic.create_model("Outer", the_query=(model | None, Field(None, alias="theQuery")))
     assert as_argument(outer, outer(theQuery=value)).the_query == value
+
+
+def test_a_dict_for_a_model_may_use_aliases() -> None:
+    arrived = as_argument(Aliased, {"dryRun": True, "x": 2, "inner": [{"maxRows": 3}, {"max_rows": 4}]})
+    assert (arrived.dry_run, arrived.other) == (True, 2)
+    assert [inner.max_rows for inner in arrived.inner] == [3, 4]
 
 
 def test_an_init_that_names_a_field_receives_it_under_that_name() -> None:

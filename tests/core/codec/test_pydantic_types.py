@@ -1,5 +1,8 @@
 """The types of `pydantic.types` and `pydantic.networks`, as fields and as parameters."""
 
+# mypy: disable-error-code="valid-type, misc"
+# The types are built at run time.
+
 import dataclasses
 import datetime
 import math

@@ -71,10 +71,21 @@ def _look_at_entries(names: frozenset[str], parts: Sequence[Part]) -> Look:
     return look
 
 
+def _aliases_of(model: Any) -> dict[str, str]:
+    """Return the names of a model's fields by their validation aliases."""
+    return {
+        alias: name
+        for name, info in model.model_fields.items()
+        for alias in getattr(info.validation_alias, "choices", [info.validation_alias])
+        if isinstance(alias, str) and alias not in model.model_fields
+    }
+
+
 class _Record:
     """Reduces an object to the fields of the declared message class."""
 
     __slots__ = (
+        "_aliases",
         "_cls",
         "_fields",
         "_keeps_more",
@@ -98,6 +109,7 @@ class _Record:
         )
         self.is_array = sort == "named tuple" or (config is not None and config.array_like)
         self._written = frozenset(written_fields(cls) if sort == "model" else ())
+        self._aliases = _aliases_of(cls) if sort == "model" else {}
         self._keeps_more = sort == "model" and cls.model_config.get("extra") == "allow"
         self.reads_attributes = sort == "model" and bool(cls.model_config.get("from_attributes"))
         literals = [(field.name, bare(field.type)) for field in fields]
@@ -136,6 +148,11 @@ class _Record:
                         raise
         return with_marks(value, given)
 
+    def _with_names(self, value: Mapping[Any, Any]) -> dict[Any, Any]:
+        """Return a mapping with the aliases of fields replaced by their names, unless it has these names too."""
+        renamed = {alias: name for alias, name in self._aliases.items() if name not in value}
+        return {renamed.get(key, key): part for key, part in value.items()}
+
     def _has_fields(self, value: Any) -> bool:
         """Return whether a value is an object of another message class that has all fields under their own names."""
         return bool(sort_of(type(value))) and all(hasattr(value, field.attribute) for field in self._fields)
@@ -167,6 +184,8 @@ class _Record:
         """The fields of an object that is no instance of the class; None if it lacks them."""
         cls, fields = self._cls, self._fields
         if isinstance(value, Mapping):
+            if self._aliases:
+                value = self._with_names(value)
             if self._keeps_more:
                 return dict(value)
             return {field.name: value[field.name] for field in fields if field.name in value}

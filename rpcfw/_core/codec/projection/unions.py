@@ -38,7 +38,7 @@ def fill_union(made: Projection, members: Sequence[Projection]) -> None:
 
 def _is_single(value: Any) -> bool:
     """Return whether a value is sent as a scalar."""
-    cls = type(value)
+    cls: Any = type(value)
     return bool(converter_of(cls) or writer_of(cls) or is_secret(cls)) and not isinstance(value, Sequence)
 
 
