@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from typing import Any
 
 import pytest
 
@@ -73,14 +74,23 @@ def test_a_rejected_lease_does_not_affect_the_others() -> None:
 def test_a_name_can_move_to_another_lease_of_its_process(replace: bool) -> None:
     async def scenario(simulation: Simulation) -> None:
         await SimulatedPlace(simulation).ready()
-        registry = NamingRegistry("tcp://names1:7400")
+        registry, releasing = NamingRegistry("tcp://names1:7400"), asyncio.Event()
+
+        async def release(stack: contextlib.AsyncExitStack) -> None:
+            releasing.set()
+            await stack.aclose()
+
+        async def enter(stack: contextlib.AsyncExitStack, block: Any) -> Any:
+            await releasing.wait()
+            return await stack.enter_async_context(block)
+
         async with contextlib.AsyncExitStack() as stack, contextlib.AsyncExitStack() as first:
             await first.enter_async_context(registry.bind("primary", registration(7001)))
             await fill(stack, registry, SHARD_SIZE)
-            *_, binding = await asyncio.gather(
-                first.aclose(),
-                stack.enter_async_context(registry.register(registration(7002))),  # takes the free slot
-                stack.enter_async_context(registry.bind("primary", registration(7003), replace=replace)),
+            _, _, binding = await asyncio.gather(
+                release(first),
+                enter(stack, registry.register(registration(7002))),  # may take the free slot
+                enter(stack, registry.bind("primary", registration(7003), replace=replace)),
             )
             await asyncio.sleep(15.0)
             (answer,) = await registry.ask(lambda names: names.find("primary"))
@@ -89,4 +99,5 @@ def test_a_name_can_move_to_another_lease_of_its_process(replace: bool) -> None:
             assert not binding.lost
         await registry.close()
 
-    simulate(scenario, seed=1)
+    for seed in range(12):  # the order of concurrent requests depends on the seed
+        simulate(scenario, seed=seed)

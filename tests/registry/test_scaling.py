@@ -6,13 +6,16 @@ import asyncio
 import contextlib
 import cProfile
 import uuid
+from unittest.mock import Mock
 
 import pytest
 
 from rpcfw import naming
 from rpcfw.registry import MemoryRegistry, Registration, Registry, open_registry
 from rpcfw.registry.etcd import watch as etcd_watch
+from rpcfw.registry.zeroconf import ZeroconfRegistry
 from rpcfw.testing import Simulation, simulate
+from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing._registry.places import ORDERS, registration
 from tests.naming.places import SimulatedPlace
 from tests.registry.servers import Etcd, Redis, owned
@@ -91,3 +94,16 @@ async def test_an_etcd_watcher_gets_one_snapshot_for_a_burst_of_changes(
             assert await following
         await registry.close()
         await snapshots.aclose()
+
+
+async def test_zeroconf_scans_its_cache_once_for_a_burst_of_packets(
+    virtual_clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry, next_expiry = ZeroconfRegistry(), Mock(return_value=None)
+    monkeypatch.setattr(registry._cache, "next_expiry", next_expiry)
+    expiring = asyncio.create_task(registry._expire_until(asyncio.get_running_loop().time() + 1.0))
+    for _ in range(100):
+        await asyncio.sleep(0)
+        registry._received({})
+    await expiring
+    assert next_expiry.call_count <= 3
