@@ -1,4 +1,4 @@
-"""The plots of docs/benchmarks.md, drawn from a results file: SVG, and PNG for readers without SVG.
+"""The plots of docs/internals/benchmarks.md, drawn from a results file: SVG, and PNG for readers without SVG.
 
 The background is transparent, and all colours are readable on white and on black.
 

@@ -1,6 +1,6 @@
-"""Updating the figures in docs/benchmarks.md from results files, so that none is written by hand.
+"""Updating the figures in docs/internals/benchmarks.md from results files, so that none is written by hand.
 
-python -m benchmarks.page benchmarks/results/latest.json docs/benchmarks.md
+python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md
 
 Results of other machines and other Pythons are in the folder `others` beside the file: a column each.
 """

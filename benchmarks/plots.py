@@ -1,4 +1,4 @@
-"""The plots of docs/balancing.md, drawn from the committed results of `benchmarks.balancers`: plain SVG, without a
+"""The plots of docs/cluster/load-balancing.md, drawn from the committed results of `benchmarks.balancers`: plain SVG, without a
 library.
 
 There are two drawings with a row for each policy. The background is transparent, and all colours are readable on white
@@ -18,8 +18,8 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results" / "balancers.json"
-SHARES = ROOT / "docs" / "balancing-shares.svg"
-LATENCIES = ROOT / "docs" / "balancing-latencies.svg"
+SHARES = ROOT / "docs/images/balancing-shares.svg"
+LATENCIES = ROOT / "docs/images/balancing-latencies.svg"
 
 GOOD, BAD, GREY = "#3f7fd0", "#d9730d", "#768390"
 _FONT = "system-ui, -apple-system, Segoe UI, Helvetica, Arial, DejaVu Sans, sans-serif"

@@ -38,7 +38,7 @@ def test_no_folder_has_more_than_25_source_files():
 
 
 def test_the_files_that_the_architecture_page_names_exist():
-    page = (ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`([\w/]+\.(?:py|c|h))`", page))
     files = [
         path.as_posix() for path in [*SOURCES, *ROOT.glob("tests/**/*.py"), *ROOT.glob("examples/**/*.py")]

@@ -1,4 +1,4 @@
-"""A server with the adaptive limit of docs/overload.md, under three times the load that it can handle."""
+"""A server with the adaptive limit of docs/cluster/overload.md, under three times the load that it can handle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What programs may import: docs/api.md, `__all__` of the packages, and the snippets of the manual agree."""
+"""What programs may import: docs/reference/api.md, `__all__` of the packages, and the snippets of the manual agree."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CODE = re.compile(r"`(\w+)`")
 _IMPORT = re.compile(r"(?m)^ *from (rpcfw(?:\.\w+)*) import (?:\(([^)]*)\)|(.*))")
 
 API: defaultdict[str, list[str]] = defaultdict(list)
-for package, names, _ in table("docs/api.md", "from"):
+for package, names, _ in table("docs/reference/api.md", "from"):
     API[package.strip("`")] += _CODE.findall(names)
 
 

@@ -1,4 +1,4 @@
-"""The files of docs/deployment.md pass the checks of the tools that read them, and use options that rpcfw has."""
+"""The files of docs/operations/deployment.md pass the checks of the tools that read them, and use options that rpcfw has."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import typer
 from rpcfw._cli.main import app
 from tests.docs.pages import ROOT, blocks_of
 
-FILES = {block.note: block.text for block in blocks_of(ROOT / "docs/deployment.md") if block.marker == "file"}
+FILES = {block.note: block.text for block in blocks_of(ROOT / "docs/operations/deployment.md") if block.marker == "file"}
 UNIT = "greeter@.service"
 
 

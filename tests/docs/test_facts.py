@@ -64,18 +64,18 @@ def shown(name: str, value: Any) -> str:
 
 def exported(package: Any) -> set[str]:
     """What a package exports, but for the older names of it."""
-    return {*package.__all__} - {row[0].strip("`") for row in table("docs/renamed.md", "older name")}
+    return {*package.__all__} - {row[0].strip("`") for row in table("docs/reference/deprecated-names.md", "older name")}
 
 
 @pytest.mark.parametrize(
     ("page", "header", "options"),
     [
-        ("docs/servers.md", "`rpcfw.Limits`", rpcfw.Limits),
-        ("docs/servers.md", "`rpcfw.ConnectionLimits`", rpcfw.ConnectionLimits),
-        ("docs/servers.md", "`rpcfw.ConnectionOptions`", rpcfw.ConnectionOptions),
-        ("docs/clusters.md", "`rpcfw.ClusterOptions`", rpcfw.ClusterOptions),
-        ("docs/failures.md", "`OutlierRules`", OutlierRules),
-        ("docs/failures.md", "`Recovery`", Recovery),
+        ("docs/guide/servers.md", "`rpcfw.Limits`", rpcfw.Limits),
+        ("docs/guide/servers.md", "`rpcfw.ConnectionLimits`", rpcfw.ConnectionLimits),
+        ("docs/guide/servers.md", "`rpcfw.ConnectionOptions`", rpcfw.ConnectionOptions),
+        ("docs/cluster/service-discovery.md", "`rpcfw.ClusterOptions`", rpcfw.ClusterOptions),
+        ("docs/cluster/failure-handling.md", "`OutlierRules`", OutlierRules),
+        ("docs/cluster/failure-handling.md", "`Recovery`", Recovery),
     ],
 )
 def test_every_option_is_listed_with_its_default(page: str, header: str, options: type[Any]) -> None:
@@ -91,11 +91,11 @@ def test_every_option_is_listed_with_its_default(page: str, header: str, options
 @pytest.mark.parametrize(
     ("page", "made", "elsewhere"),
     [
-        ("docs/retries.md", Retry, {"budget": "`RetryBudget()`"}),
-        ("docs/retries.md", Hedge, {"budget": "one of its own", "percentile": "0.95"}),
-        ("docs/overload.md", ConcurrencyLimit, {}),
-        ("docs/overload.md", RateLimit, {}),
-        ("docs/overload.md", Gradient, {}),
+        ("docs/cluster/retries.md", Retry, {"budget": "`RetryBudget()`"}),
+        ("docs/cluster/retries.md", Hedge, {"budget": "one of its own", "percentile": "0.95"}),
+        ("docs/cluster/overload.md", ConcurrencyLimit, {}),
+        ("docs/cluster/overload.md", RateLimit, {}),
+        ("docs/cluster/overload.md", Gradient, {}),
     ],
 )
 def test_every_parameter_is_listed_with_its_default(
@@ -117,10 +117,10 @@ def test_every_parameter_is_listed_with_its_default(
 @pytest.mark.parametrize(
     ("page", "header", "package"),
     [
-        ("docs/balancing.md", "balancer", rpcfw.balancer),
-        ("docs/balancing.md", "router", rpcfw.router),
-        ("docs/failures.md", "breaker", rpcfw.breaker),
-        ("docs/failures.md", "detector", rpcfw.detector),
+        ("docs/cluster/load-balancing.md", "balancer", rpcfw.balancer),
+        ("docs/cluster/load-balancing.md", "router", rpcfw.router),
+        ("docs/cluster/failure-handling.md", "breaker", rpcfw.breaker),
+        ("docs/cluster/failure-handling.md", "detector", rpcfw.detector),
     ],
 )
 def test_every_policy_is_listed(page: str, header: str, package: Any) -> None:
@@ -138,7 +138,7 @@ def test_every_policy_is_listed(page: str, header: str, package: Any) -> None:
 def test_every_middleware_is_told_of() -> None:
     text = "".join(
         (ROOT / page).read_text(encoding="utf-8")
-        for page in ("docs/calls.md", "docs/retries.md", "docs/overload.md")
+        for page in ("docs/guide/calls.md", "docs/cluster/retries.md", "docs/cluster/overload.md")
     )
     # in memory is what `IdempotencyCache` has unless it is given a store
     untold = [
@@ -150,7 +150,7 @@ def test_every_middleware_is_told_of() -> None:
 
 
 def test_every_event_is_listed() -> None:
-    listed = {name for row in table("docs/clusters.md", "event") for name in _CODE.findall(row[0])}
+    listed = {name for row in table("docs/cluster/service-discovery.md", "event") for name in _CODE.findall(row[0])}
     assert listed == {kind.name for kind in rpcfw.EventKind}
 
 
@@ -169,7 +169,7 @@ def test_the_table_of_balancers_is_that_of_the_committed_results() -> None:
                 f"{document['pick_us'][result['policy']]['10']:.1f} µs",
             ]
         )
-    assert table("docs/benchmarks.md", "policy") == expected
+    assert table("docs/internals/benchmarks.md", "policy") == expected
 
 
 @pytest.mark.slow
@@ -190,11 +190,11 @@ def test_the_plots_are_drawn_from_the_committed_results() -> None:
 
 
 def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_results() -> None:
-    text = (ROOT / "docs/benchmarks.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/internals/benchmarks.md").read_text(encoding="utf-8")
     results = ROOT / "benchmarks/results/latest.json"
     found = load(results)
     assert filled(text, results) == text, (
-        "python -m benchmarks.page benchmarks/results/latest.json docs/benchmarks.md"
+        "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
     )
     plots_of_page = re.findall(r"\]\((benchmark-[\w-]+\.svg)\)", text)
     assert len(plots_of_page) == 5
@@ -204,20 +204,20 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
 
 
 def test_every_code_is_listed_with_its_number() -> None:
-    listed = {row[0].strip("`"): int(row[1]) for row in table("docs/calls.md", "code")}
+    listed = {row[0].strip("`"): int(row[1]) for row in table("docs/guide/calls.md", "code")}
     assert listed == {code.name: code.value for code in rpcfw.Code}
 
 
 def test_the_exit_codes_are_those_of_the_help() -> None:
     described = " ".join(EXIT_CODES.split())
-    for code, meaning in table("docs/cli.md", "code"):
+    for code, meaning in table("docs/reference/command-line.md", "code"):
         assert f"{code} {meaning.replace('`', '')}" in described
 
 
 def test_every_command_is_listed() -> None:
     commands = {
         name.removeprefix("rpcfw ")
-        for row in table("docs/cli.md", "command")
+        for row in table("docs/reference/command-line.md", "command")
         for name in _CODE.findall(row[0])
     }
     group = typer.main.get_group(app)
@@ -227,7 +227,7 @@ def test_every_command_is_listed() -> None:
 def test_every_option_of_a_method_is_listed() -> None:
     listed = {
         name.partition("=")[0]
-        for row in table("docs/interfaces.md", "option")
+        for row in table("docs/guide/interfaces.md", "option")
         for name in _CODE.findall(row[0])
     }
     parameters = inspect.signature(rpcfw.method).parameters.values()
@@ -242,7 +242,7 @@ def test_the_layers_are_those_of_the_import_contract() -> None:
     expected = [{name for name in layer.split(" | ") if "(" not in name} for layer in layers]
     place = {name: number for number, layer in enumerate(expected) for name in layer}
     order = []
-    for row in table("docs/architecture.md", "where"):
+    for row in table("docs/internals/architecture.md", "where"):
         names = [Path(name).stem for name in _CODE.findall(row[0])]
         assert len({place[name] for name in names}) == 1, f"{names} are not of one layer"
         order += names

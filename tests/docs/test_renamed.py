@@ -1,4 +1,4 @@
-"""Older names: each that docs/renamed.md lists is there, and is what the table says."""
+"""Older names: each that docs/reference/deprecated-names.md lists is there, and is what the table says."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs.test_facts import table
 
-ROWS = [[cell.strip("`") for cell in row] for row in table("docs/renamed.md", "older name")]
+ROWS = [[cell.strip("`") for cell in row] for row in table("docs/reference/deprecated-names.md", "older name")]
 PLACES: dict[str, Any] = {place: pkgutil.resolve_name(place) for _, _, place in ROWS}
 
 
@@ -38,7 +38,7 @@ def test_an_older_argument_sets_the_same(old: str, new: str, place: str) -> None
 
 @pytest.mark.parametrize(
     ("older", "place"),
-    [[cell.strip("`") for cell in row] for row in table("docs/renamed.md", "older place")],
+    [[cell.strip("`") for cell in row] for row in table("docs/reference/deprecated-names.md", "older place")],
 )
 def test_an_older_place_has_the_same_object(older: str, place: str) -> None:
     name = older.rpartition(".")[2]

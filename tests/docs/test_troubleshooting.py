@@ -1,4 +1,4 @@
-"""The messages of docs/troubleshooting.md are those of the code."""
+"""The messages of docs/operations/troubleshooting.md are those of the code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OF_OTHERS = {
 
 
 def test_every_message_of_the_troubleshooting_page_is_one_that_the_code_has() -> None:
-    page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text(encoding="utf-8")
     messages = re.findall(r"(?m)^\| `([^`]+)` \|", page)
     texts = list(texts_of(ROOT / "rpcfw", messages))
     assert len(messages) > 20

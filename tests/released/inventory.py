@@ -22,9 +22,9 @@ from typing import Any, TypeVar
 
 DOCS = Path(__file__).parents[2] / "docs"
 OTHER_PUBLIC_MODULES = ("rpcfw.errors", "rpcfw_codegen")
-"""Public modules that docs/api.md does not list."""
+"""Public modules that docs/reference/api.md does not list."""
 ENTRY_POINTS = {"rpcfw.reflection": ("Reflection",), "rpcfw.cli.main": ("app", "main")}
-"""Names that programs import although docs/api.md does not list them."""
+"""Names that programs import although docs/reference/api.md does not list them."""
 BUILT_BY_RPCFW = ("rpcfw.connection",)
 """Modules whose classes only rpcfw itself instantiates: their names count, their signatures do not."""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
@@ -107,7 +107,7 @@ def _table_rows(page: str) -> list[list[list[str]]]:
 
 
 def _documented_names() -> dict[str, list[str]]:
-    """Return the names in docs/api.md, by module."""
+    """Return the names in docs/reference/api.md, by module."""
     found: dict[str, list[str]] = {}
     for (module,), names, *_ in _table_rows("api.md"):
         found.setdefault(module, []).extend(names)

@@ -21,7 +21,7 @@ from tests.protocols.calls.place import Place
 from tests.registry.servers import RealServer
 from tests.telemetry.conftest import Metrics
 
-DASHBOARD = Path(__file__).parents[2] / "docs" / "grafana-dashboard.json"
+DASHBOARD = Path(__file__).parents[2] / "docs/operations/grafana-dashboard.json"
 PROMETHEUS, PROMTOOL = "prometheus", "promtool"
 _POLL_S = 0.05
 

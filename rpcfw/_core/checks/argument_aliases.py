@@ -1,4 +1,4 @@
-"""Older names of the fields of frozen dataclasses. docs/renamed.md lists all older names.
+"""Older names of the fields of frozen dataclasses. docs/reference/deprecated-names.md lists all older names.
 
 An older name is a field of its own, so that it also works in subclasses, in `dataclasses.replace` and `asdict`, and
 where a library makes the object from a configuration.

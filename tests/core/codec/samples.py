@@ -237,7 +237,7 @@ EXACT: list[tuple[Any, Any, str]] = [
     (Numbers, Numbers([1]), "91 01"),
     (Any, {"a": [None]}, "81 a161 91 c0"),
 ]
-"""Types, values and their bytes: what docs/wire.md says of each type."""
+"""Types, values and their bytes: what docs/reference/wire-format.md says of each type."""
 
 VALUES: list[tuple[Any, list[Any]]] = [
     (int, [0, -1, 127, 128, 1 << 32, (1 << 64) - 1]),

@@ -1,1 +1,1 @@
-"""The protocol without I/O: bytes in, frames out, with time passed in. docs/wire.md is its specification."""
+"""The protocol without I/O: bytes in, frames out, with time passed in. docs/reference/wire-format.md is its specification."""

@@ -1,4 +1,4 @@
-"""The frames: a fixed 16-byte header and an opaque body. docs/wire.md specifies every byte.
+"""The frames: a fixed 16-byte header and an opaque body. docs/reference/wire-format.md specifies every byte.
 
 Constants and pure functions only. What frames mean to a connection is in `reader`, `handshake` and `window`. With a
 fixed header, sizes are checked before anything is decoded, and bodies are decoded only where they are used.

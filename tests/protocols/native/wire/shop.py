@@ -1,4 +1,4 @@
-"""The small service whose conversations are recorded; docs/wire.md shows one of them."""
+"""The small service whose conversations are recorded; docs/reference/wire-format.md shows one of them."""
 
 from __future__ import annotations
 

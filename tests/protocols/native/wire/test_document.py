@@ -1,4 +1,4 @@
-"""docs/wire.md says what the code does: its examples are made from the code, and its tables are compared with it.
+"""docs/reference/wire-format.md says what the code does: its examples are made from the code, and its tables are compared with it.
 
 `python -m tests.protocols.native.wire.test_document` writes the examples anew.
 """
@@ -21,8 +21,8 @@ from tests.core.codec.samples import EXACT
 from tests.protocols.native.wire.recordings import FLAGS, FOLDER
 from tests.protocols.native.wire.test_recorded import FRAMES
 
-PAGE = Path(__file__).parents[4] / "docs" / "wire.md"
-MEND = "python -m tests.protocols.native.wire.test_document writes the examples of docs/wire.md anew"
+PAGE = Path(__file__).parents[4] / "docs/reference/wire-format.md"
+MEND = "python -m tests.protocols.native.wire.test_document writes the examples of docs/reference/wire-format.md anew"
 
 
 def spaced(text: str) -> str:
