@@ -35,8 +35,13 @@ class Block:
 
 
 def pages() -> list[Path]:
-    """The README and every page of docs/."""
-    return [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+    """Return the README, every page of docs/, and the README files of the examples."""
+    return [ROOT / "README.md", *sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/README.md")])]
+
+
+def name_of(page: Path) -> str:
+    """Return the path of a page within the repository."""
+    return page.relative_to(ROOT).as_posix()
 
 
 def blocks_of(page: Path) -> Iterator[Block]:

@@ -15,7 +15,11 @@ import typer
 from rpcfw._cli.main import app
 from tests.docs.pages import ROOT, blocks_of
 
-FILES = {block.note: block.text for block in blocks_of(ROOT / "docs/operations/deployment.md") if block.marker == "file"}
+FILES = {
+    block.note: block.text
+    for block in blocks_of(ROOT / "docs/operations/deployment.md")
+    if block.marker == "file"
+}
 UNIT = "greeter@.service"
 
 

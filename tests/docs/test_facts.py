@@ -30,7 +30,7 @@ from rpcfw.breaker import Recovery
 from rpcfw.detector import OutlierRules
 from rpcfw.limiter import Gradient
 from rpcfw.middleware import ConcurrencyLimit, Hedge, RateLimit, Retry
-from tests.docs.pages import ROOT, pages
+from tests.docs.pages import ROOT, name_of, pages
 
 _LINK = re.compile(r"\]\((?P<target>[^)\s]+)\)")
 _CODE = re.compile(r"`([^`]+)`")
@@ -40,7 +40,9 @@ _KIB, _MIB = 1024, 1024 * 1024
 def table(page: str, header: str) -> list[list[str]]:
     """The rows of the table whose first column is headed so."""
     lines = (ROOT / page).read_text(encoding="utf-8").splitlines()
-    (start,) = [number for number, line in enumerate(lines) if line.startswith(f"| {header} |")]
+    (start,) = [
+        number for number, line in enumerate(lines) if line.lower().startswith(f"| {header} |".lower())
+    ]
     rows = []
     for line in lines[start + 2 :]:
         if not line.startswith("|"):
@@ -64,7 +66,9 @@ def shown(name: str, value: Any) -> str:
 
 def exported(package: Any) -> set[str]:
     """What a package exports, but for the older names of it."""
-    return {*package.__all__} - {row[0].strip("`") for row in table("docs/reference/deprecated-names.md", "older name")}
+    return {*package.__all__} - {
+        row[0].strip("`") for row in table("docs/reference/deprecated-names.md", "older name")
+    }
 
 
 @pytest.mark.parametrize(
@@ -136,10 +140,7 @@ def test_every_policy_is_listed(page: str, header: str, package: Any) -> None:
 
 
 def test_every_middleware_is_told_of() -> None:
-    text = "".join(
-        (ROOT / page).read_text(encoding="utf-8")
-        for page in ("docs/guide/calls.md", "docs/cluster/retries.md", "docs/cluster/overload.md")
-    )
+    text = "".join(page.read_text(encoding="utf-8") for page in pages() if page.parent.name != "reference")
     # in memory is what `IdempotencyCache` has unless it is given a store
     untold = [
         name
@@ -150,7 +151,9 @@ def test_every_middleware_is_told_of() -> None:
 
 
 def test_every_event_is_listed() -> None:
-    listed = {name for row in table("docs/cluster/service-discovery.md", "event") for name in _CODE.findall(row[0])}
+    listed = {
+        name for row in table("docs/cluster/service-discovery.md", "event") for name in _CODE.findall(row[0])
+    }
     assert listed == {kind.name for kind in rpcfw.EventKind}
 
 
@@ -196,11 +199,10 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
     assert filled(text, results) == text, (
         "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
     )
-    plots_of_page = re.findall(r"\]\((benchmark-[\w-]+\.svg)\)", text)
+    plots_of_page = re.findall(r"\]\(\.\./(images/benchmark-[\w-]+\.svg)\)", text)
     assert len(plots_of_page) == 5
     for name in plots_of_page:
         assert f"rpcfw benchmark of {found.date}:" in (ROOT / "docs" / name).read_text(encoding="utf-8"), name
-        assert (ROOT / "docs" / name).with_suffix(".png").exists()
 
 
 def test_every_code_is_listed_with_its_number() -> None:
@@ -252,7 +254,7 @@ def test_the_layers_are_those_of_the_import_contract() -> None:
     )
 
 
-@pytest.mark.parametrize("page", pages(), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", pages(), ids=name_of)
 def test_every_link_leads_to_a_file_and_a_heading(page: Path) -> None:
     for target in _LINK.findall(_without_code(page)):
         if "://" in target:

@@ -10,7 +10,9 @@ import pytest
 
 from tests.docs.test_facts import table
 
-ROWS = [[cell.strip("`") for cell in row] for row in table("docs/reference/deprecated-names.md", "older name")]
+ROWS = [
+    [cell.strip("`") for cell in row] for row in table("docs/reference/deprecated-names.md", "older name")
+]
 PLACES: dict[str, Any] = {place: pkgutil.resolve_name(place) for _, _, place in ROWS}
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT, blocks_of, matches, pages
+from tests.docs.pages import ROOT, blocks_of, matches, name_of, pages
 
 _LANGUAGES = {"python", "console", "text", "toml", "json", ""}
 """What is run, and what needs no running. A `sh` or `pycon` would be code that nobody runs."""
@@ -18,15 +18,17 @@ _MOST_NOT_RUN = 10
 
 _QUICK = {
     "calls.md",
-    "clusters.md",
+    "custom-protocols.md",
+    "errors.md",
     "interfaces.md",
     "messages.md",
-    "protocols.md",
+    "middleware.md",
     "retries.md",
+    "streaming.md",
     "testing.md",
 }
 """The pages that `make test` runs. The others start many processes or simulate for long, and are slow tests."""
-_INTEGRATION = {"observability.md", "web.md"}
+_INTEGRATION = {"observability.md", "web-frameworks.md"}
 """The pages that run curl, gunicorn or Node."""
 
 
@@ -38,8 +40,8 @@ def marks_of(page: Path) -> list[pytest.MarkDecorator]:
 
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=marks_of(page)) for page in pages()],
-    ids=lambda page: page.name,
+    [pytest.param(page, marks=marks_of(page)) for page in pages() if any(blocks_of(page))],
+    ids=name_of,
 )
 async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> None:
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "codegen")])}
@@ -59,7 +61,7 @@ async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> 
     assert process.returncode == 0, said.decode()
 
 
-@pytest.mark.parametrize("page", pages(), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", pages(), ids=name_of)
 def test_every_block_of_code_is_of_a_kind_that_is_run(page: Path) -> None:
     unknown = [
         block.line

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/reference"
 OTHER_PUBLIC_MODULES = ("rpcfw.errors", "rpcfw_codegen")
 """Public modules that docs/reference/api.md does not list."""
 ENTRY_POINTS = {"rpcfw.reflection": ("Reflection",), "rpcfw.cli.main": ("app", "main")}
@@ -61,7 +61,7 @@ def defining_modules() -> dict[str, dict[str, str]]:
     public = [(module, name) for module, names in _documented_names().items() for name in names]
     public += [(module, name) for module, names in ENTRY_POINTS.items() for name in names]
     found: dict[str, dict[str, str]] = {}
-    renamed = _table_rows("renamed.md")
+    renamed = _table_rows("deprecated-names.md")
     for old, new, place in (row for row in renamed if len(row) == 3):
         if inspect.ismodule(pkgutil.resolve_name(place[0])):  # the other rows rename parameters
             public += [(place[0], old[0]), (place[0], new[0])]
