@@ -112,12 +112,14 @@ class Client:
             retry = Retry(rng=rng)
         bottom = around_attempts(bottom, self)
         observers = attached(observers, self)
-        looking = ClientObservers(observers) if observers else None
-        if looking is not None:
-            bottom = looking.around_attempts(bottom, self._sole.endpoint.address if self._sole else "")
+        client_observers = ClientObservers(observers) if observers else None
+        if client_observers is not None:
+            bottom = client_observers.around_attempts(
+                bottom, self._sole.endpoint.address if self._sole else ""
+            )
         self._handler = _stack(middleware or (), retry, bottom, rng)
-        if looking is not None:
-            self._handler = looking.around_calls(self._handler)
+        if client_observers is not None:
+            self._handler = client_observers.around_calls(self._handler)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.Context()
         self._closed = False

@@ -10,14 +10,14 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from rpcfw._core.speedups import UntoldCalls, plain
+from rpcfw._core.speedups import PendingDeposits, plain
 from rpcfw._core.speedups.plain import state_of
 
 _PARTS = 10
 """Calls are counted for each tenth of the window, so that old ones are forgotten a tenth at a time."""
 
 
-class RetryBudget(UntoldCalls):
+class RetryBudget(PendingDeposits):
     """A bucket of tokens, one for each retry.
 
     Each call adds `ratio` tokens; each retry that reached a server takes one. So when every call fails, servers get at
@@ -67,7 +67,7 @@ class RetryBudget(UntoldCalls):
         self._next = -math.inf  # when the present part ends
 
     def __getstate__(self) -> tuple[Any, dict[str, Any]]:
-        return state_of(self, plain.UntoldCalls)
+        return state_of(self, plain.PendingDeposits)
 
     def deposit(self, now: float, calls: int = 1) -> None:
         """Add the tokens for this number of calls. Retries are not counted."""

@@ -110,8 +110,8 @@ def test_calls_are_counted_alike_wherever_they_end() -> None:
                 statistics.in_flight -= 1
                 statistics.failed(now, latency_s)
         else:
-            core.end_well(one, now, latency_s)
-            core.plain.end_well(two, now, latency_s)
+            core.record_success(one, now, latency_s)
+            core.plain.record_success(two, now, latency_s)
         assert figures(one) == figures(two)
         assert one.window(now) == two.window(now)
 

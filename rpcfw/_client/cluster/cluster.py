@@ -17,12 +17,12 @@ from typing import Any
 
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.fast_path import FastPath, call_at_node
-from rpcfw._client.cluster.guests import Guests
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.peer import Peer, PeerResources
 from rpcfw._client.cluster.pool import Pool
+from rpcfw._client.cluster.redirect_targets import RedirectTargets
 from rpcfw._client.cluster.silence import LOOK_S, SilenceWatch
 from rpcfw._core.call import Call, Recover, RetryableHandler
 from rpcfw._core.endpoint import Endpoint
@@ -81,7 +81,7 @@ class Cluster(RetryableHandler):
         self.fast_paths: dict[str, FastPath] = {}
         self._peer_resources = PeerResources(options, shared, transports)
         permits = options.redirect_to
-        self._guests = Guests(permits, shared, transports) if permits is not None else None
+        self._redirect_targets = RedirectTargets(permits, shared, transports) if permits is not None else None
         self._pools: dict[str, Pool] = {}
         self._peers: dict[str, Peer] = {}
         self._silence = SilenceWatch(self._look)
@@ -105,8 +105,8 @@ class Cluster(RetryableHandler):
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         named = route.pinned if route is not None and route.redirects else None
-        if named is not None and self._guests is not None and named not in pool.nodes:
-            return self._guests.call(named, call, recover)
+        if named is not None and self._redirect_targets is not None and named not in pool.nodes:
+            return self._redirect_targets.call(named, call, recover)
         return pool.call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
@@ -153,8 +153,8 @@ class Cluster(RetryableHandler):
         peers = list(self._peers.values())
         self._peers.clear()
         await asyncio.gather(*(peer.close() for peer in peers))
-        if self._guests is not None:
-            await self._guests.close()
+        if self._redirect_targets is not None:
+            await self._redirect_targets.close()
 
     # --------------------------------------------------------------------------------------- what pools need
 

@@ -14,7 +14,7 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.streamed import Passed
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.interface import CallKind
-from rpcfw._core.speedups import end_well
+from rpcfw._core.speedups import record_success
 from rpcfw._protocols.native.client.attempts import Repeater, next_attempt
 from rpcfw.errors import Code
 
@@ -69,7 +69,7 @@ async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) 
         now = clock()
         if node.is_untimed:
             began = node.counted_from(began, now)
-        end_well(statistics, now, now - began)
+        record_success(statistics, now, now - began)
         if passed is not None:
             for breaker, its in passed:
                 breaker.leave(now, its, False)

@@ -20,14 +20,14 @@ static PyObject *get_running_loop, *forever;
 typedef struct {
     PyObject_HEAD
     Py_ssize_t untold;
-} UntoldCalls;
+} PendingDeposits;
 
 static PyMemberDef untold_members[] = {
-    {"untold", T_PYSSIZET, offsetof(UntoldCalls, untold), 0, NULL},
+    {"untold", T_PYSSIZET, offsetof(PendingDeposits, untold), 0, NULL},
     {NULL},
 };
 
-COUNTING("calls", UntoldCalls, untold, NULL);
+COUNTING("calls", PendingDeposits, untold, NULL);
 
 /* ------------------------------------------------------------------------------------------------ connections */
 
@@ -95,7 +95,7 @@ static PyObject *better_of(PyObject *Py_UNUSED(module), PyObject *const *argumen
     return Py_NewRef(PyTuple_GET_ITEM(arguments[0], cost[1] < cost[0]));
 }
 
-static PyObject *end_well(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
+static PyObject *record_success(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t Py_UNUSED(count)) {
     NodeLoad *load = (NodeLoad *)arguments[0];
     double now = number(arguments[1]), took_s = number(arguments[2]), known_s = number(load->peak_s);
     Py_XSETREF(load->in_flight, PyLong_FromLong((long)number(load->in_flight) - 1));
@@ -117,7 +117,7 @@ typedef struct {
     vectorcallfunc vectorcall;
     PyObject *attempt, *recover, *otherwise;
     Pool *pool; /* whose `attempt` this is, if it is one's */
-    UntoldCalls *budget;
+    PendingDeposits *budget;
     char observed; /* only for calls that nobody looks at */
     Py_ssize_t told_together;
 } Retrying;
@@ -162,7 +162,7 @@ static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
     static char *names[] = {"attempt", "recover", "otherwise", "budget", "told_together", NULL};
     PyObject *attempt, *recover, *otherwise, *budget;
     Py_ssize_t told_together;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!n", names, &attempt, &recover, &otherwise, &UntoldCalls_Type,
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!n", names, &attempt, &recover, &otherwise, &PendingDeposits_Type,
                                      &budget, &told_together))
         return -1;
     retrying_clear(self);
@@ -170,7 +170,7 @@ static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
     self->attempt = Py_NewRef(attempt);
     self->recover = Py_NewRef(recover);
     self->otherwise = Py_NewRef(otherwise);
-    self->budget = (UntoldCalls *)Py_NewRef(budget);
+    self->budget = (PendingDeposits *)Py_NewRef(budget);
     self->told_together = told_together;
     if (!PyMethod_Check(attempt)) return 0;
     PyObject *owner = Py_NewRef(PyMethod_GET_SELF(attempt));
@@ -405,7 +405,7 @@ static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *k
 
 static PyMethodDef functions[] = {
     {"better_of", (PyCFunction)(void (*)(void))better_of, METH_FASTCALL, "See `plain.better_of`."},
-    {"end_well", (PyCFunction)(void (*)(void))end_well, METH_FASTCALL, "See `plain.end_well`."},
+    {"record_success", (PyCFunction)(void (*)(void))record_success, METH_FASTCALL, "See `plain.record_success`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
      "Give what calls need: their class, the kind of plain ones, the variable and the function that tell which call is "
      "being served, and what makes a call at a connection."},
@@ -430,7 +430,7 @@ PyMODINIT_FUNC PyInit_calls(void) {
     Py_XDECREF(events);
     if (get_running_loop == NULL) return NULL;
     PyObject *module = PyModule_Create(&definition);
-    PyTypeObject *types[] = {&UntoldCalls_Type, &Pool_Type, &Retrying_Type, &Choice_Type, &Stub_Type, &NodeLoad_Type};
+    PyTypeObject *types[] = {&PendingDeposits_Type, &Pool_Type, &Retrying_Type, &Choice_Type, &Stub_Type, &NodeLoad_Type};
     for (size_t i = 0; module != NULL && i < sizeof types / sizeof *types; i++)
         if (PyModule_AddType(module, types[i]) < 0) Py_CLEAR(module);
     return module;

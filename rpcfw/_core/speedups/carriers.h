@@ -9,9 +9,9 @@ typedef struct {
 
 typedef struct {
     PyObject_HEAD
-    PyObject *connection, *unusual, *fallback, *exchanges, *methods, *loop;
+    PyObject *connection, *slow_path, *fallback, *exchanges, *methods, *loop;
     Receiver *session;
-    PyObject *looking, *counters; /* who counts the calls; NULL where nobody does */
+    PyObject *observers, *counters; /* who counts the calls; NULL where nobody does */
     PyObject *clock;              /* by which they are counted and logged, or None */
     PyObject *skips_served;       /* whether an observer need not be told of a call; NULL where there is none */
     PyObject *context;            /* of the connection; each call gets a copy */
@@ -51,7 +51,7 @@ static PyObject *served_call(Served *self) {
     if (self->call == NULL) {
         PyObject *stream = PyLong_FromUnsignedLong(self->stream), *ticks = PyLong_FromUnsignedLong(self->ticks);
         PyObject *heard_at = PyFloat_FromDouble(self->heard_at);
-        PyObject *arguments[] = {self->requests->unusual,
+        PyObject *arguments[] = {self->requests->slow_path,
                                  self->method->entry,
                                  stream,
                                  self->arguments,

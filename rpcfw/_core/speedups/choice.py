@@ -18,19 +18,19 @@ if TYPE_CHECKING:
         CallCounts,
         Caller,
         Counts,
-        Joiner,
         NodeLoad,
+        PendingDeposits,
         PollPause,
         Pool,
         Receiver,
         Splitter,
         Stub,
-        UntoldCalls,
+        WriteBatcher,
         better_of,
-        end_well,
+        record_success,
     )
 
-_AGREEMENT = 17
+_ABI_VERSION = 18
 """Counts what Python and the compiled core expect of each other, as in `compiled.c`.
 
 An editable installation keeps a core that was built from an older source."""
@@ -44,7 +44,7 @@ def _compiled(name: str = "compiled") -> Any:
         return None
     try:
         module = importlib.import_module(f"rpcfw._core.speedups.{name}")
-        if name == "compiled" and getattr(module, "AGREEMENT", 0) != _AGREEMENT:
+        if name == "compiled" and getattr(module, "ABI_VERSION", 0) != _ABI_VERSION:
             raise ImportError("it was built from another version: install rpcfw again")
         return module
     except (ImportError, AttributeError) as error:  # a new Python's asyncio may lack what it needs
@@ -68,13 +68,29 @@ FORM = "plain" if compiled is None else "compiled"
 
 if not TYPE_CHECKING:
     _form, _of_calls = compiled or plain, calls or plain
-    Caller, Counts, Joiner, Splitter = _form.Caller, _form.Counts, _form.Joiner, _form.Splitter
+    Caller, Counts, WriteBatcher, Splitter = _form.Caller, _form.Counts, _form.WriteBatcher, _form.Splitter
     CallCounts, PollPause, Receiver = _form.CallCounts, _form.PollPause, _form.Receiver
-    Pool, Stub, UntoldCalls = _of_calls.Pool, _of_calls.Stub, _of_calls.UntoldCalls
-    NodeLoad, better_of, end_well = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.end_well
+    Pool, Stub, PendingDeposits = _of_calls.Pool, _of_calls.Stub, _of_calls.PendingDeposits
+    NodeLoad, better_of, record_success = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.record_success
 
 __all__ = [
-    "FORM", "CallCounts", "Caller", "Counts", "Joiner", "NodeLoad", "PollPause", "Pool", "Receiver",
-    "Splitter", "Stub", "UntoldCalls", "better_of", "calls", "compiled", "end_well",
-    "futures", "plain", "records",
+    "FORM",
+    "CallCounts",
+    "Caller",
+    "Counts",
+    "NodeLoad",
+    "PendingDeposits",
+    "PollPause",
+    "Pool",
+    "Receiver",
+    "Splitter",
+    "Stub",
+    "WriteBatcher",
+    "better_of",
+    "calls",
+    "compiled",
+    "futures",
+    "plain",
+    "record_success",
+    "records",
 ]  # fmt: skip

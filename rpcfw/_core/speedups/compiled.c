@@ -8,7 +8,7 @@ that is the current task meanwhile. When a handler waits, its carrier goes on wi
 
 #include "objects.h"
 
-#define AGREEMENT 17 /* as in rpcfw/_core/speedups/choice.py: count it up there and here when one needs a change of the other */
+#define ABI_VERSION 18 /* Must match choice.py. Increment both when the interface between Python and C changes. */
 #define HEADER_BYTES 16
 #define DIRECT_BYTES 4096 /* as in rpcfw/_protocols/native/wire/reader.py */
 #define COPIED_BYTES (16 * 1024)
@@ -33,12 +33,12 @@ static PyObject *call_type;
 #define CALL_FIELD(call, field) (*(PyObject **)((char *)(call) + call_offsets[field])) /* borrowed */
 
 #define NAMES(X) \
-    X(_asyncio_future_blocking) X(_begin_direct) X(call_of) X(conclude) X(_end_turn) X(goes_on) X(_greet) X(_metadata_head) X(_rest) \
+    X(_asyncio_future_blocking) X(_begin_direct) X(call_of) X(conclude) X(_end_turn) X(register_suspended) X(_greet) X(_metadata_head) X(_rest) \
     X(_look_after_read) X(_too_long) X(_within) X(alone) X(args) \
     X(call_soon) X(cancel) X(close) X(context) \
     X(decode_result) X(decode_small) X(done) X(encode_call) X(task) X(exchange) X(expect) X(fail) X(heard) X(held) \
     X(is_plain) X(is_timing) X(links) X(method) X(next_look) X(observation) X(received) X(reply_metadata) \
-    X(set_result) X(silent) X(target) X(tell) X(time) X(throw) X(value) X(watch) X(write)
+    X(set_result) X(silent) X(target) X(notify_observers) X(time) X(throw) X(value) X(watch) X(write)
 #define DECLARE(name) static PyObject *str_##name;
 NAMES(DECLARE)
 
@@ -133,12 +133,12 @@ PyMODINIT_FUNC PyInit_compiled(void) {
     if ((register_task = imported("asyncio.tasks", "_register_task")) == NULL) return NULL;
     if ((unregister_task = imported("asyncio.tasks", "_unregister_task")) == NULL) return NULL;
     if ((count_weak = imported("weakref", "getweakrefcount")) == NULL) return NULL;
-    PyTypeObject *types[] = {&PollPause_Type, &Receiver_Type, &Joiner_Type,  &Counts_Type,   &CallCounts_Type, &Served_Type,
+    PyTypeObject *types[] = {&PollPause_Type, &Receiver_Type, &WriteBatcher_Type,  &Counts_Type,   &CallCounts_Type, &Served_Type,
                              &Relay_Type,     &Method_Type,   &Requests_Type,
                              &Caller_Type, &Replies_Type, &Splitter_Type};
     PyObject *module = PyModule_Create(&definition);
     if (module == NULL) return NULL;
-    if (PyModule_AddIntMacro(module, AGREEMENT) < 0) {
+    if (PyModule_AddIntMacro(module, ABI_VERSION) < 0) {
         Py_DECREF(module);
         return NULL;
     }

@@ -7,7 +7,7 @@ typedef struct {
     PyObject_HEAD
     PyObject *loop, *resources, *poller, *handlers;
     Splitter *reader;
-    Joiner *writer;
+    WriteBatcher *writer;
     double heard_at;
     Py_ssize_t frame_bytes;
     char closed;
@@ -16,8 +16,8 @@ typedef struct {
 static PyTypeObject Receiver_Type;
 
 /* Who writes for this session, borrowed. */
-static Joiner *writer_of(PyObject *session) {
-    Joiner *writer = PyObject_TypeCheck(session, &Receiver_Type) ? ((Receiver *)session)->writer : NULL;
+static WriteBatcher *writer_of(PyObject *session) {
+    WriteBatcher *writer = PyObject_TypeCheck(session, &Receiver_Type) ? ((Receiver *)session)->writer : NULL;
     if (writer == NULL) PyErr_SetString(PyExc_AttributeError, "the session is none, or has no link yet");
     return writer;
 }

@@ -1,7 +1,7 @@
-"""The plain form of what every call passes. `compiled.c` does the same for the usual cases.
+"""The per-call hot path in pure Python. The compiled core implements the same classes for the common cases.
 
-Each class is the base of one that knows the rest: `Splitter` of `FrameReader`, `Joiner` of `FrameWriter`, `Counts` of
-`Dispatcher`, `Receiver` of `Session`, `PollPause` of `BusyPoller`.
+Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` of `FrameWriter`, `Counts` of
+`Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ class Receiver:
         raise NotImplementedError
 
 
-class Joiner:
+class WriteBatcher:
     """Joins frames into few writes.
 
     Attributes:
@@ -292,7 +292,7 @@ class Joiner:
         self.flush()
 
 
-class UntoldCalls:
+class PendingDeposits:
     """The part of a `RetryBudget` that every call changes, so that the compiled core can do it.
 
     Attributes:
@@ -352,7 +352,7 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
     return None
 
 
-def end_well(statistics: Any, now: float, latency_s: float) -> None:
+def record_success(statistics: Any, now: float, latency_s: float) -> None:
     """A call in progress has succeeded: see `Statistics.succeeded`."""
     statistics.in_flight -= 1
     statistics.succeeded(now, latency_s)

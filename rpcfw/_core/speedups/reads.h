@@ -147,7 +147,7 @@ static PyObject *receiver_buffer(Receiver *self, PyObject *Py_UNUSED(size)) {
 
 /* This number of frames has come: choose when to write. One call at a time is written at once. */
 static int receiver_expect(Receiver *self, Py_ssize_t frames) {
-    Joiner *writer = self->writer;
+    WriteBatcher *writer = self->writer;
     if (frames <= 1 && writer->sent <= 1) {
         PyObject *is_timing = writer->pacer == Py_None ? Py_NewRef(Py_False) : PyObject_GetAttr(writer->pacer, str_is_timing);
         Py_XDECREF(is_timing); /* the two have no end */

@@ -48,7 +48,7 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
     double now = PyFloat_AsDouble(arguments[1]), until;
     Py_ssize_t stream = PyLong_AsSsize_t(self->next_stream);
     if (stream >= self->look_at || (self->encoded != NULL && self->encoded != Py_None)) Py_RETURN_NONE;
-    Joiner *writer = writer_of(self->session);
+    WriteBatcher *writer = writer_of(self->session);
     if (writer == NULL) return NULL;
     if (now - ((Receiver *)self->session)->heard_at > self->quiet_s) Py_RETURN_NONE;
     if ((PyObject *)Py_TYPE(call) != call_type) Py_RETURN_NONE;
@@ -56,15 +56,15 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
     Bound *bound = caller_bound(self, CALL_FIELD(call, CALL_METHOD));
     if (bound == NULL) {
         if (PyErr_Occurred()) goto error;
-        goto unusual;
+        goto slow_path;
     }
-    if (bound->is_plain != Py_True || CALL_FIELD(call, CALL_TRAFFIC) != Py_None) goto unusual;
+    if (bound->is_plain != Py_True || CALL_FIELD(call, CALL_TRAFFIC) != Py_None) goto slow_path;
     until = PyFloat_AsDouble(deadline);
     if (until == -1.0 && PyErr_Occurred()) goto error;
     uint32_t ticks = 0;
     if (!Py_IS_INFINITY(until)) {
         double left = (until - now) * TICKS_PER_S;
-        if (left < 1 || left >= 4294967295.0) goto unusual;
+        if (left < 1 || left >= 4294967295.0) goto slow_path;
         ticks = (uint32_t)left;
     }
     if (PyBytes_GET_SIZE(metadata)) {
@@ -72,17 +72,17 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
         if (head == NULL && (PyErr_Occurred() || (head = call_method1((PyObject *)self, str__metadata_head, call)) == NULL)) {
             if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
             PyErr_Clear(); /* it is raised again where the error is told */
-            goto unusual;
+            goto slow_path;
         }
     }
     if ((body = PyObject_CallOneArg(bound->encode, CALL_FIELD(call, CALL_ARGUMENTS))) == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
         PyErr_Clear(); /* it is encoded once more where the error is told */
-        goto unusual;
+        goto slow_path;
     }
     if (!PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head)) > SMALL_BYTES) {
         Py_XSETREF(self->encoded, Py_NewRef(body));
-        goto unusual;
+        goto slow_path;
     }
     if ((future = PyObject_CallNoArgs(self->create_future)) == NULL) goto error;
     key = Py_NewRef(self->next_stream);
@@ -98,12 +98,12 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
         Py_DECREF(look);
         if (is_first && done(call_method1(self->deadlines, str_watch, deadline)) < 0) goto error;
     }
-    if (joiner_send(writer, REQUEST, END | (head == NULL ? 0 : METADATA),
+    if (batcher_send(writer, REQUEST, END | (head == NULL ? 0 : METADATA),
                     (unsigned)PyLong_AsUnsignedLong(bound->number), (uint32_t)stream, ticks, head,
                     body) < 0)
         goto error;
     goto end;
-unusual:
+slow_path:
     Py_XSETREF(future, Py_NewRef(Py_None));
     goto end;
 error:

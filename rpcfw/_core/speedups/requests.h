@@ -72,20 +72,20 @@ static PyTypeObject Method_Type = {
 HOLDS(Requests, requests, connection, metadata)
 
 static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
-    static char *names[] = {"connection", "unusual", "fallback",    "session", "exchanges", "methods",
-                            "loop",       "counts",  "max_streams", "looking", "counters",  "skips_served",
+    static char *names[] = {"connection", "slow_path", "fallback",    "session", "exchanges", "methods",
+                            "loop",       "counts",  "max_streams", "observers", "counters",  "skips_served",
                             "max_metadata", "clock", "context", "task_factory", NULL};
-    PyObject *connection, *unusual, *fallback, *session, *exchanges, *methods, *loop, *counts, *looking, *counters;
+    PyObject *connection, *slow_path, *fallback, *session, *exchanges, *methods, *loop, *counts, *observers, *counters;
     PyObject *skips_served, *clock, *context, *task_factory;
     Py_ssize_t max_streams, max_metadata;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnOO!O", names, &connection, &unusual, &fallback,
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOO!O!O!OO!nOOOnOO!O", names, &connection, &slow_path, &fallback,
                                      &Receiver_Type, &session, &PyDict_Type, &exchanges, &PyList_Type, &methods, &loop,
-                                     &Counts_Type, &counts, &max_streams, &looking, &counters, &skips_served,
+                                     &Counts_Type, &counts, &max_streams, &observers, &counters, &skips_served,
                                      &max_metadata, &clock, &PyContext_Type, &context, &task_factory))
         return -1;
     requests_clear(self);
     self->connection = Py_NewRef(connection);
-    self->unusual = Py_NewRef(unusual);
+    self->slow_path = Py_NewRef(slow_path);
     self->fallback = Py_NewRef(fallback);
     self->session = (Receiver *)Py_NewRef(session);
     self->exchanges = Py_NewRef(exchanges);
@@ -95,7 +95,7 @@ static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
     self->max_streams = max_streams;
     self->max_metadata = max_metadata;
     self->last = -Py_HUGE_VAL;
-    if (looking != Py_None) self->looking = Py_NewRef(looking);
+    if (observers != Py_None) self->observers = Py_NewRef(observers);
     if (counters != Py_None) self->counters = Py_NewRef(counters);
     self->clock = Py_NewRef(clock);
     self->context = Py_NewRef(context);
@@ -113,46 +113,46 @@ static double requests_now(Requests *self) {
 }
 
 /* Whether the exchange of a call, which somebody has seen, asks for more than a plain reply; -1 for an error. */
-static int is_unusual(Served *self) {
+static int needs_slow_path(Served *self) {
     PyObject *exchange = served_exchange(self);
     if (exchange == NULL) return -1;
     PyObject *names[] = {str_reply_metadata, str_observation, str_silent, str_held};
-    int unusual = 0;
-    for (int i = 0; i < 4 && !unusual; i++) {
+    int is_slow = 0;
+    for (int i = 0; i < 4 && !is_slow; i++) {
         PyObject *value = PyObject_GetAttr(exchange, names[i]);
-        unusual = value == NULL ? -1 : i < 2 ? value != Py_None : PyObject_IsTrue(value);
+        is_slow = value == NULL ? -1 : i < 2 ? value != Py_None : PyObject_IsTrue(value);
         Py_XDECREF(value);
     }
-    if (!unusual && PyObject_SetAttr(exchange, str_task, Py_None) < 0) unusual = -1; /* it has ended */
+    if (!is_slow && PyObject_SetAttr(exchange, str_task, Py_None) < 0) is_slow = -1; /* it has ended */
     Py_DECREF(exchange);
-    return unusual;
+    return is_slow;
 }
 
 /* A handler has ended, or failed: tell the client. Takes over `result`. A call that had to wait is registered. */
 static int served_end(Served *self, PySendResult status, PyObject *result) {
     Requests *requests = self->requests;
-    int waited = self->task != NULL, unusual = status == PYGEN_ERROR;
+    int waited = self->task != NULL, is_slow = status == PYGEN_ERROR;
     PyObject *error = NULL, *body = NULL;
-    if (!unusual) {
+    if (!is_slow) {
         body = PyObject_CallOneArg(self->method->encode, result);
         if (body == NULL) {
             if (!PyErr_ExceptionMatches(PyExc_Exception)) goto failed;
             PyErr_Clear(); /* it is encoded once more where the error is told */
         }
-        unusual = body == NULL || !PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) >= COPIED_BYTES;
-        if (!unusual && self->call != NULL) unusual = is_unusual(self);
-        int sent = unusual ? 0 : joiner_send(requests->session->writer, REPLY, END, 0, self->stream, 0, NULL, body);
-        if (!unusual && sent == 0 && self->counter != NULL) {
+        is_slow = body == NULL || !PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) >= COPIED_BYTES;
+        if (!is_slow && self->call != NULL) is_slow = needs_slow_path(self);
+        int sent = is_slow ? 0 : batcher_send(requests->session->writer, REPLY, END, 0, self->stream, 0, NULL, body);
+        if (!is_slow && sent == 0 && self->counter != NULL) {
             double took_s = requests_now(requests) - self->began;
             if (PyErr_Occurred())
                 sent = -1;
             else if (!count_reply(self->counter, took_s, PyBytes_GET_SIZE(body)))
-                sent = done(PyObject_CallMethod(requests->looking, "succeeded", "Od", self->counter, took_s));
+                sent = done(PyObject_CallMethod(requests->observers, "succeeded", "Od", self->counter, took_s));
         }
-        if (unusual < 0 || sent < 0) goto failed;
+        if (is_slow < 0 || sent < 0) goto failed;
     } else
         error = caught();
-    if (!unusual) {
+    if (!is_slow) {
         Py_DECREF(result);
         Py_DECREF(body);
         self->ended = 1;
@@ -173,7 +173,7 @@ static int served_end(Served *self, PySendResult status, PyObject *result) {
         Py_XDECREF(began);
         goto failed;
     }
-    PyObject *arguments[] = {requests->unusual,
+    PyObject *arguments[] = {requests->slow_path,
                              self->method->entry,
                              call,
                              result == NULL ? Py_None : result,
@@ -199,8 +199,8 @@ failed:
 static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyObject *yielded) {
     served->task = Py_NewRef(relay->task);
     PyObject *call = served_call(served);
-    PyObject *arguments[] = {self->unusual, call, relay->task};
-    if (call == NULL || done(PyObject_VectorcallMethod(str_goes_on, arguments, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET,
+    PyObject *arguments[] = {self->slow_path, call, relay->task};
+    if (call == NULL || done(PyObject_VectorcallMethod(str_register_suspended, arguments, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET,
                                                        NULL)) < 0) {
         Py_DECREF(yielded);
         return -1;
@@ -216,7 +216,7 @@ static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyOb
 }
 
 /* Tell observers that a call begins, in the context of its handler, unless they need not know. */
-static int requests_tell(Requests *self, Served *served, PyObject *context) {
+static int requests_notify_observers(Requests *self, Served *served, PyObject *context) {
     PyObject *skips = PyObject_CallOneArg(self->skips_served, served->metadata);
     int is_skipped = skips == Py_True;
     Py_XDECREF(skips);
@@ -226,10 +226,10 @@ static int requests_tell(Requests *self, Served *served, PyObject *context) {
         PyErr_Clear(); /* it fails again where errors of observers are logged */
     }
     PyObject *call = served_call(served), *size = PyLong_FromSsize_t(served->size);
-    PyObject *arguments[] = {self->unusual, call, size, context};
+    PyObject *arguments[] = {self->slow_path, call, size, context};
     int status = -1;
     if (call != NULL && size != NULL)
-        status = done(PyObject_VectorcallMethod(str_tell, arguments, 4 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
+        status = done(PyObject_VectorcallMethod(str_notify_observers, arguments, 4 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
     Py_XDECREF(size);
     return status;
 }
@@ -242,7 +242,7 @@ static int requests_run(Requests *self, Method *method, Relay *relay, Served *se
     PySendResult status = PYGEN_ERROR;
     relay->runs = 1;
     PyObject *token = PyContextVar_Set(current_call, (PyObject *)served);
-    if (token != NULL && self->skips_served != NULL && requests_tell(self, served, context) < 0) Py_CLEAR(token);
+    if (token != NULL && self->skips_served != NULL && requests_notify_observers(self, served, context) < 0) Py_CLEAR(token);
     if (token != NULL) {
         Py_DECREF(token);
         if (method->function != NULL)

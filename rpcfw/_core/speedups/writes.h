@@ -28,9 +28,9 @@ typedef struct {
     PyObject *queue, *link, *loop, *context, *poller, *pacer, *write_parts;
     Py_ssize_t batch, sent;
     char scheduled, vectored, congested, closed;
-} Joiner;
+} WriteBatcher;
 
-HOLDS(Joiner, joiner, queue, write_parts)
+HOLDS(WriteBatcher, batcher, queue, write_parts)
 
 static PyObject *joined(PyObject *queue) {
     Py_ssize_t count = PyList_GET_SIZE(queue), size = 0;
@@ -50,7 +50,7 @@ static PyObject *joined(PyObject *queue) {
     return whole;
 }
 
-static int joiner_write(Joiner *self) {
+static int batcher_write(WriteBatcher *self) {
     Py_ssize_t count = PyList_GET_SIZE(self->queue);
     if (self->congested || count == 0) return 0;
     self->sent += count / PARTS;
@@ -89,7 +89,7 @@ static int joiner_write(Joiner *self) {
     return done(result);
 }
 
-static int joiner_schedule_turn(Joiner *self) {
+static int batcher_schedule_turn(WriteBatcher *self) {
     PyObject *turn = PyObject_GetAttr((PyObject *)self, str__end_turn);
     if (turn == NULL) return -1;
     self->scheduled = 1;
@@ -100,12 +100,12 @@ static int joiner_schedule_turn(Joiner *self) {
     return done(handle);
 }
 
-static int joiner_queued(Joiner *self) {
-    if (PyList_GET_SIZE(self->queue) >= self->batch) return joiner_write(self);
-    return self->scheduled ? 0 : joiner_schedule_turn(self);
+static int batcher_queued(WriteBatcher *self) {
+    if (PyList_GET_SIZE(self->queue) >= self->batch) return batcher_write(self);
+    return self->scheduled ? 0 : batcher_schedule_turn(self);
 }
 
-static int joiner_send(Joiner *self, unsigned kind, unsigned flags, unsigned method, uint32_t stream, uint32_t extra,
+static int batcher_send(WriteBatcher *self, unsigned kind, unsigned flags, unsigned method, uint32_t stream, uint32_t extra,
                        PyObject *head, PyObject *body) {
     Py_ssize_t before = head == NULL ? 0 : PyBytes_GET_SIZE(head), size = PyBytes_GET_SIZE(body);
     PyObject *header = PyBytes_FromStringAndSize(NULL, HEADER_BYTES + before);
@@ -121,22 +121,22 @@ static int joiner_send(Joiner *self, unsigned kind, unsigned flags, unsigned met
     if (before) memcpy(at + HEADER_BYTES, PyBytes_AS_STRING(head), (size_t)before);
     int status = PyList_Append(self->queue, header);
     Py_DECREF(header);
-    return status < 0 || PyList_Append(self->queue, body) < 0 ? -1 : joiner_queued(self);
+    return status < 0 || PyList_Append(self->queue, body) < 0 ? -1 : batcher_queued(self);
 }
 
-static PyObject *joiner_flush(Joiner *self, PyObject *Py_UNUSED(none)) {
-    if (joiner_write(self) < 0) return NULL;
+static PyObject *batcher_flush(WriteBatcher *self, PyObject *Py_UNUSED(none)) {
+    if (batcher_write(self) < 0) return NULL;
     Py_RETURN_NONE;
 }
 
-static PyObject *joiner_schedule(Joiner *self, PyObject *Py_UNUSED(none)) {
-    if (joiner_schedule_turn(self) < 0) return NULL;
+static PyObject *batcher_schedule(WriteBatcher *self, PyObject *Py_UNUSED(none)) {
+    if (batcher_schedule_turn(self) < 0) return NULL;
     Py_RETURN_NONE;
 }
 
-static PyObject *joiner_turn(Joiner *self, PyObject *none) {
+static PyObject *batcher_turn(WriteBatcher *self, PyObject *none) {
     self->scheduled = 0;
-    return joiner_flush(self, none);
+    return batcher_flush(self, none);
 }
 
 static int number(PyObject *value, unsigned long *to) {
@@ -144,59 +144,59 @@ static int number(PyObject *value, unsigned long *to) {
     return *to == (unsigned long)-1 && PyErr_Occurred() ? -1 : 0;
 }
 
-static PyObject *joiner_send_small(Joiner *self, PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *batcher_send_small(WriteBatcher *self, PyObject *const *arguments, Py_ssize_t count) {
     unsigned long fields[5];
     if (count != 6 || !PyBytes_CheckExact(arguments[5]))
         return PyErr_Format(PyExc_TypeError, "send_small takes five numbers and bytes");
     for (int i = 0; i < 5; i++)
         if (number(arguments[i], &fields[i]) < 0) return NULL;
-    if (joiner_send(self, (unsigned)fields[0], (unsigned)fields[1], (unsigned)fields[2], (uint32_t)fields[3],
+    if (batcher_send(self, (unsigned)fields[0], (unsigned)fields[1], (unsigned)fields[2], (uint32_t)fields[3],
                     (uint32_t)fields[4], NULL, arguments[5]) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
 
-static PyObject *joiner_reply(Joiner *self, PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *batcher_reply(WriteBatcher *self, PyObject *const *arguments, Py_ssize_t count) {
     unsigned long stream;
     if (count != 2 || !PyBytes_CheckExact(arguments[1]))
         return PyErr_Format(PyExc_TypeError, "reply takes a number and bytes");
     if (number(arguments[0], &stream) < 0) return NULL;
-    if (joiner_send(self, REPLY, END, 0, (uint32_t)stream, 0, NULL, arguments[1]) < 0) return NULL;
+    if (batcher_send(self, REPLY, END, 0, (uint32_t)stream, 0, NULL, arguments[1]) < 0) return NULL;
     Py_RETURN_NONE;
 }
 
-static PyMemberDef joiner_members[] = {
-    {"queue", T_OBJECT_EX, offsetof(Joiner, queue), 0, NULL},
-    {"_link", T_OBJECT_EX, offsetof(Joiner, link), 0, NULL},
-    {"_loop", T_OBJECT_EX, offsetof(Joiner, loop), 0, NULL},
-    {"_context", T_OBJECT_EX, offsetof(Joiner, context), 0, NULL},
-    {"_poller", T_OBJECT_EX, offsetof(Joiner, poller), 0, NULL},
-    {"_pacer", T_OBJECT, offsetof(Joiner, pacer), 0, NULL},
-    {"_write_parts", T_OBJECT_EX, offsetof(Joiner, write_parts), 0, NULL},
-    {"batch", T_PYSSIZET, offsetof(Joiner, batch), 0, NULL},
-    {"_sent", T_PYSSIZET, offsetof(Joiner, sent), 0, NULL},
-    {"scheduled", T_BOOL, offsetof(Joiner, scheduled), 0, NULL},
-    {"_vectored", T_BOOL, offsetof(Joiner, vectored), 0, NULL},
-    {"_closed", T_BOOL, offsetof(Joiner, closed), 0, NULL},
-    {"congested", T_BOOL, offsetof(Joiner, congested), 0, NULL},
+static PyMemberDef batcher_members[] = {
+    {"queue", T_OBJECT_EX, offsetof(WriteBatcher, queue), 0, NULL},
+    {"_link", T_OBJECT_EX, offsetof(WriteBatcher, link), 0, NULL},
+    {"_loop", T_OBJECT_EX, offsetof(WriteBatcher, loop), 0, NULL},
+    {"_context", T_OBJECT_EX, offsetof(WriteBatcher, context), 0, NULL},
+    {"_poller", T_OBJECT_EX, offsetof(WriteBatcher, poller), 0, NULL},
+    {"_pacer", T_OBJECT, offsetof(WriteBatcher, pacer), 0, NULL},
+    {"_write_parts", T_OBJECT_EX, offsetof(WriteBatcher, write_parts), 0, NULL},
+    {"batch", T_PYSSIZET, offsetof(WriteBatcher, batch), 0, NULL},
+    {"_sent", T_PYSSIZET, offsetof(WriteBatcher, sent), 0, NULL},
+    {"scheduled", T_BOOL, offsetof(WriteBatcher, scheduled), 0, NULL},
+    {"_vectored", T_BOOL, offsetof(WriteBatcher, vectored), 0, NULL},
+    {"_closed", T_BOOL, offsetof(WriteBatcher, closed), 0, NULL},
+    {"congested", T_BOOL, offsetof(WriteBatcher, congested), 0, NULL},
     {NULL},
 };
 
-static PyMethodDef joiner_methods[] = {
-    {"flush", (PyCFunction)joiner_flush, METH_NOARGS, "Write what is queued, unless the link has asked to wait."},
-    {"schedule", (PyCFunction)joiner_schedule, METH_NOARGS, NULL},
-    {"_end_turn", (PyCFunction)joiner_turn, METH_NOARGS, NULL},
-    {"send_small", (PyCFunction)(void (*)(void))joiner_send_small, METH_FASTCALL, "See `plain.Joiner`."},
-    {"reply", (PyCFunction)(void (*)(void))joiner_reply, METH_FASTCALL, "See `plain.Joiner`."},
+static PyMethodDef batcher_methods[] = {
+    {"flush", (PyCFunction)batcher_flush, METH_NOARGS, "Write what is queued, unless the link has asked to wait."},
+    {"schedule", (PyCFunction)batcher_schedule, METH_NOARGS, NULL},
+    {"_end_turn", (PyCFunction)batcher_turn, METH_NOARGS, NULL},
+    {"send_small", (PyCFunction)(void (*)(void))batcher_send_small, METH_FASTCALL, "See `plain.WriteBatcher`."},
+    {"reply", (PyCFunction)(void (*)(void))batcher_reply, METH_FASTCALL, "See `plain.WriteBatcher`."},
     {NULL},
 };
 
-static PyTypeObject Joiner_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Joiner",
-    .tp_doc = "See `plain.Joiner`.",
-    COLLECTED(Joiner, joiner),
+static PyTypeObject WriteBatcher_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.WriteBatcher",
+    .tp_doc = "See `plain.WriteBatcher`.",
+    COLLECTED(WriteBatcher, batcher),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,
-    .tp_members = joiner_members,
-    .tp_methods = joiner_methods,
+    .tp_members = batcher_members,
+    .tp_methods = batcher_methods,
 };

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from rpcfw._core.codec import Buffer, Encoded
 from rpcfw._core.limits import ConnectionLimits
-from rpcfw._core.speedups import Joiner
+from rpcfw._core.speedups import WriteBatcher
 from rpcfw._core.speedups.plain import MAX_BATCH, PARTS
 from rpcfw._protocols.native.busy_poller import BusyPoller
 from rpcfw._protocols.native.wire.frames import CHUNK, HEADER, HEADER_BYTES, REQUEST
@@ -62,7 +62,7 @@ class _Bulk:
         return taken
 
 
-class FrameWriter(Joiner):
+class FrameWriter(WriteBatcher):
     """The sending side of one connection.
 
     Attributes:

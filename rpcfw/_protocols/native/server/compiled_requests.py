@@ -36,7 +36,7 @@ def compiled_requests(connection: ServerRequests) -> Any:
     slow_path = _SlowPath(connection)
     return choice.compiled.Requests(
         connection=connection,
-        unusual=slow_path,
+        slow_path=slow_path,
         fallback=connection._request,
         session=connection.session,
         exchanges=connection._exchanges,
@@ -44,7 +44,7 @@ def compiled_requests(connection: ServerRequests) -> Any:
         loop=loop,
         counts=connection.dispatcher,
         max_streams=connection._max_streams,
-        looking=observers,
+        observers=observers,
         counters=None if observers.counting is None else observers.counters,
         skips_served=observers.skips_served,
         max_metadata=connection.session.settings.max_metadata_bytes,
@@ -82,12 +82,12 @@ class _SlowPath:
         exchange = ServerExchange(self._connection, entry.codec, stream, deadline=deadline)
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
 
-    def tell(self, call: Call, size: int, context: Context) -> None:
+    def notify_observers(self, call: Call, size: int, context: Context) -> None:
         """Notify observers of a call that they do not skip. This runs in the handler's context."""
         _exchange_of(call).context = context
         Observation.begin(self._observe(call, self._observers.clock(), size))
 
-    def goes_on(self, call: Call, task: Any) -> None:
+    def register_suspended(self, call: Call, task: Any) -> None:
         """Register a call whose handler has suspended, so that it can be cancelled."""
         connection = self._connection
         exchange: ServerExchange = call.server_context  # type: ignore[assignment]  # set in `call_of`
@@ -116,7 +116,7 @@ class _SlowPath:
         connection, exchange = self._connection, _exchange_of(call)
         context, exchange.context = exchange.context, None
         if exchange.stream not in connection._exchanges:  # the handler never suspended
-            self.goes_on(call, False)
+            self.register_suspended(call, False)
         exchange.task = False
         if self.is_timed:
             self._observe(call, *begun).counter = self._observers.counters.get(entry)

@@ -21,7 +21,7 @@ MAX_GUESTS = 100
 """The number that a client connects to; calls are not sent on to further ones."""
 
 
-class Guests:
+class RedirectTargets:
     """The connections to guests.
 
     Args:
