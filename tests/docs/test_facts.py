@@ -96,7 +96,7 @@ def test_every_option_is_listed_with_its_default(page: str, header: str, options
     ("page", "made", "elsewhere"),
     [
         ("docs/cluster/retries.md", Retry, {"budget": "`RetryBudget()`"}),
-        ("docs/cluster/retries.md", Hedge, {"budget": "one of its own", "percentile": "0.95"}),
+        ("docs/cluster/retries.md", Hedge, {"budget": "a separate budget", "percentile": "0.95"}),
         ("docs/cluster/overload.md", ConcurrencyLimit, {}),
         ("docs/cluster/overload.md", RateLimit, {}),
         ("docs/cluster/overload.md", Gradient, {}),
