@@ -14,7 +14,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop test test-slow test-integration test-long test-stalled test-all-pythons pythons servers check build clean
+.PHONY: help demo shop test test-slow test-integration test-long test-stalled test-all-pythons pythons servers check docs build clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -55,6 +55,8 @@ check-layers: env-check
 check-generated: env-check
 	$(BIN)/rpcfw gen examples.search.contract -o examples/search/stubs --check
 
+docs: env-docs ## the manual as a site in build/site (ARGS=serve shows it in a browser)
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --strict
 build: env-check ## the sdist, a wheel with the compiled core and a pure-Python wheel, in dist/
 	@$(BIN)/python .ci/distributions.py
 clean: ## remove the virtual environments and generated files

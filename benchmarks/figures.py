@@ -1,4 +1,4 @@
-"""The plots of docs/internals/benchmarks.md, drawn from a results file: SVG, and PNG for readers without SVG.
+"""Draw the SVG charts of docs/internals/benchmarks.md from a results file.
 
 The background is transparent, and all colours are readable on white and on black.
 
@@ -90,14 +90,10 @@ def draw(results: Results, folder: Path) -> list[Path]:
             figure = drawing()
             if figure is None:
                 continue
-            for suffix in ("svg", "png"):
-                path = folder / f"benchmark-{name}.{suffix}"
-                title = f"rpcfw benchmark of {results.date}: {name.replace('-', ' ')}"
-                metadata = (
-                    {"Date": None, "Title": title} if suffix == "svg" else {"Software": None, "Title": title}
-                )
-                figure.savefig(path, transparent=True, dpi=160, metadata=metadata)
-                written.append(path)
+            path = folder / f"benchmark-{name}.svg"
+            title = f"rpcfw benchmark of {results.date}: {name.replace('-', ' ')}"
+            figure.savefig(path, transparent=True, metadata={"Date": None, "Title": title})
+            written.append(path)
             pyplot.close(figure)
     return written
 

@@ -1,81 +1,74 @@
-"""Updating the figures in docs/internals/benchmarks.md from results files, so that none is written by hand.
+"""Write the figures of a results file into the manual and into the README file beside the results.
 
 python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md
-
-Results of other machines and other Pythons are in the folder `others` beside the file: a column each.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.acceptance import Criterion, criteria
-from benchmarks.report import acceptance, heading, measured, whole
-from benchmarks.results import Results, load
+from benchmarks.report import heading, whole
+from benchmarks.results import RPCFW, Cell, Results, load, metric
+from benchmarks.subject import Workload
 from benchmarks.tables import Table
 
-_BEGIN, _END = "<!-- {} -->", "<!-- end of {} -->"
-SUMMARY, OTHERS, TABLES = "summary", "others", "tables"
-_COMPARED = ("throughput", "latency", "payloads", "features")
-"""The goals by whose ratios machines are compared."""
+_BEGIN, _END = "<!-- summary -->", "<!-- end of summary -->"
 
 
-def blocks(results: Results, others: Sequence[Results]) -> dict[str, str]:
-    """The text between the marks of each name."""
-    return {
-        SUMMARY: f"{heading(results)}\n\n{_bare(acceptance(criteria(results)))}",
-        OTHERS: _bare(_beside([results, *others])),
-        TABLES: whole(results, markdown=True, judged=False).partition("\n\n")[2],
-    }
+def summary(results: Results) -> str:
+    """Return a Markdown table that compares rpcfw with the other libraries."""
+    ours = results.cell(Workload.GET_ORDER, 64, RPCFW)
+    rows = []
+    cells = filter(None, [ours, *results.peers(Workload.GET_ORDER, 64)])
+    for cell in sorted(cells, key=_figure, reverse=True):
+        alone = results.cell(Workload.GET_ORDER, 1, cell.subject)
+        ratio = None if cell is ours else results.ratio(ours, cell)
+        rows.append(
+            [
+                cell.subject,
+                f"{_figure(cell):,.0f}",
+                "" if ratio is None else f"{ratio:.0f}x",
+                "" if alone is None else f"{_figure(alone):,.0f} µs",
+            ]
+        )
+    columns = ["Library", "Calls per second", "rpcfw's rate in comparison", "Median latency of a single call"]
+    return Table("summary", columns, rows).markdown().partition("\n\n")[2].strip()
 
 
-def filled(page: str, file: Path) -> str:
-    """Replace the text between the marks in a page. Raises ValueError if the page lacks them."""
-    others = [load(path) for path in sorted(file.parent.glob("others/*.json"))]
-    for name, text in blocks(load(file), others).items():
-        begin, end = _BEGIN.format(name), _END.format(name)
-        if page.count(begin) != 1 or page.count(end) != 1:
-            raise ValueError(f"the page needs {begin!r} and {end!r}, once each")
-        before, _, rest = page.partition(begin)
-        page = f"{before}{begin}\n\n{text}\n\n{end}{rest.partition(end)[2]}"
-    return page
+def _figure(cell: Cell) -> float:
+    return metric(cell.workload, cell.depth).median(cell)
 
 
-def _beside(runs: Sequence[Results]) -> Table:
-    """The goals that are ratios, with a column for each run."""
-    found = [{_name(goal): goal for goal in criteria(run) if goal.id in _COMPARED} for run in runs]
-    rows = [[name, *(measured(goals[name]) for goals in found)] for name in found[0]]
-    return Table("others", ["", *map(_machine, runs)], rows)
+def filled(page: str, results: Results) -> str:
+    """Return a page with the summary between its markers. Raises ValueError if the page lacks them."""
+    if page.count(_BEGIN) != 1 or page.count(_END) != 1:
+        raise ValueError(f"the page needs {_BEGIN!r} and {_END!r}, once each")
+    before, _, rest = page.partition(_BEGIN)
+    return f"{before}{_BEGIN}\n\n{summary(results)}\n\n{_END}{rest.partition(_END)[2]}"
 
 
-def _name(goal: Criterion) -> str:
-    """Without the peer, which may be another one elsewhere."""
-    return goal.what.partition(" (")[0]
-
-
-def _machine(run: Results) -> str:
+def all_figures(results: Results) -> str:
+    """Return a Markdown page with every table of a run."""
+    tables = whole(results, markdown=True, judged=False).partition("\n\n")[2].strip()
     return (
-        f"{run.machine['cpu']}, {run.machine['python']}, {run.versions['rpcfw'].partition(' with the ')[2]}"
+        "# Benchmark results\n\n"
+        "This file is generated from `latest.json`. The [manual](../../docs/internals/benchmarks.md) describes the\n"
+        f"method, and `others/` has the results of other machines.\n\n{heading(results)}\n\n{tables}\n"
     )
-
-
-def _bare(table: Table) -> str:
-    """A table without its heading."""
-    return table.markdown().partition("\n\n")[2]
 
 
 def main() -> None:
-    """The command line."""
+    """Run the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("file", type=Path, help="what `python -m benchmarks --json` wrote")
-    parser.add_argument("page", type=Path, help="the page whose figures are replaced")
+    parser.add_argument("file", type=Path, help="the output of `python -m benchmarks --json`")
+    parser.add_argument("page", type=Path, help="the page whose summary is replaced")
     arguments = parser.parse_args()
-    page = filled(arguments.page.read_text(encoding="utf-8"), arguments.file)
-    arguments.page.write_text(page, encoding="utf-8")
+    results = load(arguments.file)
+    arguments.page.write_text(filled(arguments.page.read_text(encoding="utf-8"), results), encoding="utf-8")
+    arguments.file.with_name("README.md").write_text(all_figures(results), encoding="utf-8")
 
 
 if __name__ == "__main__":

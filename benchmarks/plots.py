@@ -1,4 +1,5 @@
-"""The plots of docs/cluster/load-balancing.md, drawn from the committed results of `benchmarks.balancers`: plain SVG, without a
+"""The plots of docs/cluster/load-balancing.md, drawn from the committed results of `benchmarks.balancers`: plain
+SVG, without a
 library.
 
 There are two drawings with a row for each policy. The background is transparent, and all colours are readable on white

@@ -1,4 +1,5 @@
-"""One page of the documentation, run from its first block to its last: `python -m tests.docs.run_page docs/guide/calls.md`.
+"""One page of the documentation, run from its first block to its last: `python -m tests.docs.run_page
+docs/guide/calls.md`.
 
 Blocks of Python share a module and a running loop; those that await something run on it, the others in a thread, as
 code of a reader who has no loop. Lines of a console block are run by bash, `rpcfw run` in the background, as are those

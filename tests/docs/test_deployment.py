@@ -1,4 +1,6 @@
-"""The files of docs/operations/deployment.md pass the checks of the tools that read them, and use options that rpcfw has."""
+"""The files of docs/operations/deployment.md pass the checks of the tools that read them, and use options that
+rpcfw has.
+"""
 
 from __future__ import annotations
 

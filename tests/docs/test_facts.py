@@ -21,7 +21,7 @@ import rpcfw.detector
 import rpcfw.middleware
 import rpcfw.router
 from benchmarks import balancers, plots
-from benchmarks.page import filled
+from benchmarks.page import all_figures, filled
 from benchmarks.results import load
 from benchmarks.subject import Workload
 from rpcfw._cli.main import app
@@ -196,9 +196,10 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
     text = (ROOT / "docs/internals/benchmarks.md").read_text(encoding="utf-8")
     results = ROOT / "benchmarks/results/latest.json"
     found = load(results)
-    assert filled(text, results) == text, (
-        "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
-    )
+    assert (filled(text, found), all_figures(found)) == (
+        text,
+        results.with_name("README.md").read_text("utf-8"),
+    ), "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
     plots_of_page = re.findall(r"\]\(\.\./(images/benchmark-[\w-]+\.svg)\)", text)
     assert len(plots_of_page) == 5
     for name in plots_of_page:
@@ -244,7 +245,7 @@ def test_the_layers_are_those_of_the_import_contract() -> None:
     expected = [{name for name in layer.split(" | ") if "(" not in name} for layer in layers]
     place = {name: number for number, layer in enumerate(expected) for name in layer}
     order = []
-    for row in table("docs/internals/architecture.md", "where"):
+    for row in table("docs/internals/architecture.md", "Package"):
         names = [Path(name).stem for name in _CODE.findall(row[0])]
         assert len({place[name] for name in names}) == 1, f"{names} are not of one layer"
         order += names
@@ -280,23 +281,17 @@ def test_every_page_is_two_clicks_from_the_readme() -> None:
     assert not set(pages()) - found
 
 
-@pytest.mark.parametrize(
-    "file",
-    [ROOT / "benchmarks/results/latest.json", *sorted(ROOT.glob("benchmarks/results/others/*.json"))],
-    ids=lambda file: file.stem,
-)
-def test_the_readme_promises_no_more_speed_than_was_measured(file: Path) -> None:
+def test_the_readme_has_the_measured_speed() -> None:
     text = " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
-    assert "over 40 times the calls per second of grpc.aio, over 5 times those of the" in text
-    assert "without the compiled core, over 20 and over 3 times" in text
-    results = load(file)
-    is_compiled = "compiled" in results.versions["rpcfw"]
-    promised = {"rpcfw": (40, 5), "rpcfw, plain core": (20, 3)} if is_compiled else {"rpcfw": (20, 3)}
-    grpc, peers = results.cell(Workload.GET_ORDER, 64, "grpc.aio"), results.peers(Workload.GET_ORDER, 64)
-    for subject, (over_grpc, over_all) in promised.items():
-        ours = results.cell(Workload.GET_ORDER, 64, subject)
-        assert results.ratio(ours, grpc) > over_grpc
-        assert min(results.ratio(ours, peer) for peer in peers) > over_all
+    results = load(ROOT / "benchmarks/results/latest.json")
+    ours, grpc = (results.cell(Workload.GET_ORDER, 64, name) for name in ("rpcfw", "grpc.aio"))
+    fastest = min(results.ratio(ours, peer) for peer in results.peers(Workload.GET_ORDER, 64))
+    assert f"{results.ratio(ours, grpc):.0f} times as many calls per second as grpc.aio" in text
+    assert f"{fastest:.0f} times as many as the fastest other library" in text
+
+
+def test_the_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 130
 
 
 def _without_code(page: Path) -> str:

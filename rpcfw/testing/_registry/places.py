@@ -16,7 +16,8 @@ P_contra = TypeVar("P_contra", contravariant=True)
 Check = Callable[[P_contra], Awaitable[None]]
 """Checks one property at a place. Raises AssertionError."""
 
-ORDERS, STOCK = "shop.Orders", "shop.Stock"
+ORDERS = "shop.Orders"
+STOCK = "shop.Stock"
 """The services that the checks register."""
 
 

@@ -1,4 +1,4 @@
-"""What is sent arrives, for every sort of type, as the value it was; and its bytes are those that docs/reference/wire-format.md says."""
+"""What is sent arrives, for every sort of type, as the value it was; and its bytes are those that docs/wire.md says."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """An end of a link that speaks frames by hand, reads no faster than it is told to, and knows the rules of the wire.
 
 It stands at the far end of a real client or server, over ``mem://``, where no buffer of the system's lies between the
-two. What it is sent against the rules of docs/reference/wire-format.md it writes down. For what a server makes of wrong bytes there is
+two. What it is sent against the rules of docs/reference/wire-format.md it writes down. For what a server makes of
+wrong bytes there is
 `rawpeer`.
 """
 

@@ -1,6 +1,7 @@
 """Each request has a task and a context of its own: nothing that a handler does to its task reaches the next one.
 
-The requests come in one read, where it would be cheapest to serve them in one task (see docs/internals/architecture.md).
+The requests come in one read, where it would be cheapest to serve them in one task (see
+docs/internals/architecture.md).
 """
 
 from __future__ import annotations

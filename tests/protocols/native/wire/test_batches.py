@@ -1,4 +1,6 @@
-"""How many items of a stream leave together: as docs/reference/wire-format.md says, and whatever there is when the producer waits."""
+"""How many items of a stream leave together: as docs/reference/wire-format.md says, and whatever there is when the
+producer waits.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""docs/reference/wire-format.md says what the code does: its examples are made from the code, and its tables are compared with it.
+"""docs/reference/wire-format.md says what the code does: its examples are made from the code, and its tables are
+compared with it.
 
 `python -m tests.protocols.native.wire.test_document` writes the examples anew.
 """
@@ -94,12 +95,12 @@ def test_every_frame_is_listed_with_its_number() -> None:
 
 
 def test_every_flag_is_listed_with_its_bit() -> None:
-    rows = table("| flag | name | on | says |")
+    rows = table("| flag | name | on | meaning |")
     assert {int(row[0].strip("`"), 16): row[1] for row in rows} == FLAGS
 
 
 def test_every_setting_is_listed_with_its_default() -> None:
-    rows = table("| entry | type | default in rpcfw | what the sender of this HELLO accepts |")
+    rows = table("| entry | type | default in rpcfw | limit |")
     listed = {row[0].strip("`"): row[2] for row in rows}
     settings = {
         field.name: f"{getattr(ConnectionLimits(), field.name):,}"

@@ -1,0 +1,109 @@
+site_name: rpcfw
+site_description: Typed asyncio RPC for Python services
+site_dir: build/site
+hooks: [.ci/site_pages.py]
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: indigo
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: indigo
+
+markdown_extensions:
+  - admonition
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            docstring_options: {warn_missing_types: false}
+            filters: ["!^_"]
+            members_order: source
+            merge_init_into_class: true
+            show_bases: false
+            show_if_no_docstring: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_symbol_type_heading: true
+            separate_signature: true
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Start:
+      - index.md
+      - quickstart.md
+      - tutorial.md
+      - comparison.md
+  - Guide:
+      - guide/interfaces.md
+      - guide/messages.md
+      - guide/calls.md
+      - guide/streaming.md
+      - guide/errors.md
+      - guide/middleware.md
+      - guide/servers.md
+      - guide/authentication.md
+      - guide/tls.md
+      - guide/testing.md
+      - guide/files.md
+      - guide/versioning.md
+      - guide/code-generation.md
+  - Recipes:
+      - recipes/web-frameworks.md
+  - Cluster:
+      - cluster/service-discovery.md
+      - cluster/health-checks.md
+      - cluster/load-balancing.md
+      - cluster/failure-handling.md
+      - cluster/retries.md
+      - cluster/overload.md
+  - Operations:
+      - operations/deployment.md
+      - operations/graceful-shutdown.md
+      - operations/observability.md
+      - operations/security.md
+      - operations/troubleshooting.md
+  - Data:
+      - data/raft.md
+      - data/transactions.md
+      - data/transaction-schemes.md
+      - data/transactions-own.md
+      - data/transactions-coordinators.md
+      - data/transactions-messages.md
+      - Examples:
+          - examples/consensus/store/README.md
+          - examples/consensus/paxos/README.md
+          - examples/replication/README.md
+          - examples/consistency/README.md
+  - Reference:
+      - reference/api.md
+      - reference/command-line.md
+      - reference/options.md
+      - reference/metrics.md
+      - reference/wire-format.md
+      - reference/deprecated-names.md
+      - Modules: []  # filled from reference/api.md
+  - Internals:
+      - internals/architecture.md
+      - internals/design-decisions.md
+      - internals/custom-protocols.md
+      - internals/simulation.md
+      - internals/benchmarks.md
