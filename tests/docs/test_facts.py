@@ -74,9 +74,9 @@ def exported(package: Any) -> set[str]:
 @pytest.mark.parametrize(
     ("page", "header", "options"),
     [
-        ("docs/guide/servers.md", "`rpcfw.Limits`", rpcfw.Limits),
-        ("docs/guide/servers.md", "`rpcfw.ConnectionLimits`", rpcfw.ConnectionLimits),
-        ("docs/guide/servers.md", "`rpcfw.ConnectionOptions`", rpcfw.ConnectionOptions),
+        ("docs/reference/options.md", "`rpcfw.Limits`", rpcfw.Limits),
+        ("docs/reference/options.md", "`rpcfw.ConnectionLimits`", rpcfw.ConnectionLimits),
+        ("docs/reference/options.md", "`rpcfw.ConnectionOptions`", rpcfw.ConnectionOptions),
         ("docs/cluster/service-discovery.md", "`rpcfw.ClusterOptions`", rpcfw.ClusterOptions),
         ("docs/cluster/failure-handling.md", "`OutlierRules`", OutlierRules),
         ("docs/cluster/failure-handling.md", "`Recovery`", Recovery),
@@ -207,7 +207,7 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
 
 
 def test_every_code_is_listed_with_its_number() -> None:
-    listed = {row[0].strip("`"): int(row[1]) for row in table("docs/guide/calls.md", "code")}
+    listed = {row[0].strip("`"): int(row[1]) for row in table("docs/guide/errors.md", "code")}
     assert listed == {code.name: code.value for code in rpcfw.Code}
 
 

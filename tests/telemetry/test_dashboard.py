@@ -140,7 +140,7 @@ async def test_every_query_of_the_dashboard_finds_something(place: Place, metric
         async with session.get(f"http://{page.address}/metrics") as reply:
             text = await reply.read()
     named = re.findall(r"^# HELP (rpc\w+)", text.decode(), re.MULTILINE)
-    known = _names((DASHBOARD.parent / "observability.md").read_text())
+    known = _names((DASHBOARD.parents[1] / "reference/metrics.md").read_text())
     assert len(named) > 20
     assert not [name for name in named if name not in known]
     checked = await asyncio.to_thread(
