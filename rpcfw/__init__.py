@@ -1,10 +1,13 @@
-"""rpcfw: typed RPC between Python services. The contract is a Python interface.
+"""Typed RPC between Python services, with a Python class as the interface.
 
+Serve an implementation with `serve` or ``rpcfw run``, and call it with `connect` and a stub.
+
+Example:
+    ```python
     @rpcfw.service("shop.Orders")
     class Orders(Protocol):
         async def get(self, order_id: int) -> Order: ...
-
-Serve an implementation with `serve` or ``rpcfw run``; call it through `connect` and a stub.
+    ```
 """
 
 from typing import TYPE_CHECKING, Any

@@ -45,49 +45,64 @@ T = TypeVar("T")
 
 
 class BlockingClient:
-    """A client for synchronous code. Its event loop runs in a thread, which the first call starts. Use it as ``with``.
+    """A client for synchronous code. Create one with `rpcfw.blocking.connect` and use it as a context manager.
 
-    It is thread-safe. After a fork, make a new client in the child process, which does not have the thread.
+    The client is thread-safe. Its event loop runs in a background thread that starts on the first call. That thread
+    does not survive a fork, so create a new client in each child process.
+
+    Example:
+        ```python
+        with rpcfw.blocking.connect("tcp://127.0.0.1:7000") as client:
+            order = client.stub(Orders).get(7)
+        ```
     """
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._pid: int | None = None  # the process that uses it
+        self._pid: int | None = None  # the process that first used the client
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
 
     def __del__(self) -> None:
-        # It is missing if __init__ has failed.
+        # The attribute is missing if __init__ failed.
         loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)
         if loop is None or self._pid != os.getpid():
             return
-        with contextlib.suppress(RuntimeError):  # at the end of the process the thread may be gone
+        with contextlib.suppress(RuntimeError):  # the loop may be closed at interpreter exit
             loop.call_soon_threadsafe(_end_soon, loop, self.client)
-        message = f"unclosed {self!r}: use it as `with`, or close it"
+        message = f"unclosed {self!r}: use a `with` block or call close()"
         warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
     def __repr__(self) -> str:
         return f"<Blocking{repr(self.client)[1:]}"
 
     def stub(self, interface: type) -> Any:
-        """A blocking stub for an interface, made at run time. For typed methods, generate a stub with ``rpcfw gen``."""
+        """Create a blocking stub for an interface at runtime. For typed methods, generate one with ``rpcfw gen``."""
         return _stub_class(interface)(self)
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine on the client's loop and wait for the result. Interrupting the wait (Ctrl-C) cancels it."""
+        """Run the coroutine that `make` returns on the client's loop and return its result. Ctrl-C cancels it."""
         return self.result(self.start(make))
 
     def start(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
-        """Start a coroutine on the client's loop. Raises RpcError if waiting for it would deadlock."""
+        """Schedule the coroutine that `make` returns on the client's loop and return a future.
+
+        Raises:
+            RpcError: The client is closed, was inherited through a fork, or is called from its own event loop.
+        """
         self._check_process()
-        with self._lock:  # so that `close` cannot come between
+        with self._lock:  # prevents a race with `close`
             loop = self._running_loop()
             return asyncio.run_coroutine_threadsafe(make(), loop)
 
     def result(self, future: Future[T]) -> T:
-        """Wait for the result of `start`. Raises RpcError UNAVAILABLE if the client is closed meanwhile."""
+        """Wait for a future from `start` and return its result.
+
+        Raises:
+            RpcError: With code UNAVAILABLE, if the client is closed while waiting.
+        """
         try:
             return future.result()
         except CancelledError:
@@ -99,21 +114,27 @@ class BlockingClient:
             raise
 
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The client's loop, which is started if necessary. Raises RpcError if waiting for it would deadlock."""
+        """Return the client's event loop, starting it if necessary.
+
+        Raises:
+            RpcError: The client is closed, was inherited through a fork, or is called from its own event loop.
+        """
         self._check_process()
         with self._lock:
             return self._running_loop()
 
     def _check_process(self) -> None:
-        """Raise an error in a forked process. Runs before the lock is taken: a thread may have held it at the fork."""
+        """Raise an error in a forked process. Call this before locking: the lock may have been held during the fork."""
         if self._pid is None:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
-            raise _misused("this client was made before a fork, and used there; make one in each process")
+            raise _misused(
+                "this client was made before a fork and used by the parent; create a new one in each process"
+            )
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:
         if self._closed:
-            raise _misused("this client is closed; make a new one")
+            raise _misused("this client is closed; create a new one")
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
             self._thread = threading.Thread(
@@ -121,18 +142,19 @@ class BlockingClient:
             )
             self._thread.start()
         if threading.current_thread() is self._thread:
-            raise _misused("a blocking call on the client's own loop would wait for itself")
+            raise _misused("a blocking call on the client's own loop would deadlock")
         return self._loop
 
     def close(self) -> None:
-        """Close the connections and end the thread. Calls in progress fail with UNAVAILABLE. May be called again.
+        """Close all connections and stop the background thread.
 
-        If a call is reading from an iterable that blocks, that thread is not ended. It ends with the process.
+        Calls in progress fail with UNAVAILABLE. It is safe to call this method more than once. A thread that is blocked
+        reading a call's iterable argument is not stopped, and runs until the process exits.
         """
         if self._pid not in (None, os.getpid()):
             return  # the client belongs to the parent process
         if threading.current_thread() is self._thread:
-            raise _misused("closing a client on its own loop would wait for itself")
+            raise _misused("closing a client on its own loop would deadlock")
         with self._lock:
             loop, thread, self._closed = self._loop, self._thread, True
             self._loop = self._thread = None
@@ -162,12 +184,12 @@ class BlockingClient:
 
 
 def _end_soon(loop: asyncio.AbstractEventLoop, client: Client) -> None:
-    """Close a client that was garbage collected, and end its thread."""
+    """Close a client that was garbage collected, and stop its thread."""
     loop.create_task(client.close()).add_done_callback(lambda _: loop.stop())
 
 
 class BlockingStub:
-    """Base class of generated blocking stubs. It is cheap to make, and thread-safe."""
+    """Base class for generated blocking stubs. Stubs are thread-safe and cheap to create."""
 
     service: ClassVar[ServiceSpec]
 
@@ -184,7 +206,7 @@ class BlockingStub:
         reply_metadata: dict[str, str | bytes] | None = None,
         route: CallRoute | None = None,
     ) -> Self:
-        """A copy of this stub with these options for its calls; see `Stub.with_options`."""
+        """Return a copy of this stub that applies the given options to its calls. See `Stub.with_options`."""
         stub = copy.copy(self)
         stub._stub = self._stub.with_options(
             timeout_s=timeout_s, metadata=metadata, reply_metadata=reply_metadata, route=route
@@ -242,7 +264,7 @@ class BlockingStub:
 def _with_stream(
     method: MethodSpec, arguments: tuple[Any, ...], *, in_thread: bool = False
 ) -> tuple[tuple[Any, ...], Feed | None]:
-    """Convert a stream argument to an async iterator. Gives the arguments, and the `Feed`, or None if there is none."""
+    """Convert a sync stream argument to an async iterator. Return the arguments and the `Feed`, if one is needed."""
     for index, parameter in enumerate(method.parameters):
         if parameter.is_stream and not hasattr(arguments[index], "__aiter__"):
             feed = Feed(arguments[index], in_thread=in_thread)
@@ -289,10 +311,13 @@ def connect(  # noqa: PLR0913  # the arguments of a client
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
 ) -> BlockingClient:
-    """A blocking client of the given servers. The arguments are those of `rpcfw.connect`.
+    """Create a blocking client for the given servers. Takes the same arguments as `rpcfw.connect`.
 
-    with rpcfw.blocking.connect("tcp://127.0.0.1:7000") as client:
-        orders = OrdersBlockingStub(client)
+    Example:
+        ```python
+        with rpcfw.blocking.connect("tcp://127.0.0.1:7000") as client:
+            orders = OrdersBlockingStub(client)
+        ```
     """
     return BlockingClient(
         connect_async(

@@ -1,7 +1,6 @@
-"""What a program tells the simulated host that it runs on: where it may lose its power, what a handler has raised, and
-that a client was made.
+"""Hooks that notify the simulator of crash points, handler exceptions and new clients.
 
-What follows from it lives in `rpcfw.testing`. On a real machine nothing does.
+`rpcfw.testing` implements the behaviour behind them. Outside a simulation they do nothing.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ HOST: ContextVar[Any] = ContextVar("rpcfw_sim_host", default=None)
 
 
 def crash_point(name: str) -> None:
-    """Name a place between two steps that a crash must not tear apart, such as ``crash_point("after vote")``.
+    """Mark a point where a simulation can crash the host, such as ``crash_point("after vote")``.
 
-    A simulated host loses its power here if a test asks for it (`Host.crash_at`, a schedule). Anywhere else this does
-    nothing.
+    Place it between two steps to test recovery from a crash between them. The simulated host loses power here if the
+    test requests it with `Host.crash_at` or a fault schedule. Outside a simulation, this function does nothing.
     """
     host = HOST.get()
     if host is not None:
@@ -27,13 +26,13 @@ def crash_point(name: str) -> None:
 
 
 def tell_host(error: BaseException) -> None:
-    """A handler has raised an error that its interface does not declare: a test may end with it."""
+    """Report an undeclared handler exception to the simulated host, which may fail the test."""
     host = HOST.get()
     if host is not None:
         host.raised(error)
 
 
 def around_attempts(handler: Any, client: Any) -> Any:
-    """The handler that makes the attempts of a new client: a test may have calls of it arrive twice."""
-    around = getattr(HOST.get(), "around_attempts", None)  # which a host that is only a clock lacks
+    """Let the simulated host wrap a new client's attempt handler, so that tests can duplicate calls."""
+    around = getattr(HOST.get(), "around_attempts", None)  # missing if the host is only a clock
     return handler if around is None else around(handler, client)

@@ -1,7 +1,7 @@
-"""The errors of remote calls: a closed set of codes, `RpcError`, and `ServiceError`, the base class of declared errors.
+"""Error codes and exceptions: `Code`, `RpcError`, and `ServiceError`, the base class for declared errors.
 
-The connection encodes them. The codes are those of gRPC (google.rpc.Code), which operators know and gateways can map
-directly.
+The codes match gRPC's (google.rpc.Code), so they are familiar to operators and gateways can map them directly. Errors
+are serialized by the connection, not in this module.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Protocol, dataclass_transform
 
 
 class Code(enum.IntEnum):
-    """Why a call has failed. The numbers are part of the protocol and never change."""
+    """The status code of a failed call. The numeric values are part of the protocol and never change."""
 
     CANCELLED = 1
     UNKNOWN = 2
@@ -34,20 +34,20 @@ class Code(enum.IntEnum):
 
 
 class Origin(enum.Enum):
-    """Where an error comes from."""
+    """The source of an `RpcError`."""
 
     LOCAL = "local"
-    """This process: the call was wrong, or could not be sent."""
+    """The error occurred in this process: the call was invalid or could not be sent."""
     CONNECTION = "connection"
-    """The connection: it broke or timed out, or the peer violated the protocol."""
+    """The connection was lost or timed out, or the peer violated the protocol."""
     REMOTE = "remote"
-    """The server answered with this error."""
+    """The server responded with this error."""
 
 
 class CopiedError(Exception):
-    """Base class of exceptions that can be pickled and copied, whatever the parameters of their `__init__`.
+    """Base class for exceptions that can be pickled and copied regardless of their `__init__` signature.
 
-    By default, Python unpickles an exception by calling its class with `args`. If that fails, a process pool breaks.
+    By default, Python unpickles an exception by calling its class with `args`. A failure there breaks a process pool.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -55,18 +55,28 @@ class CopiedError(Exception):
 
 
 class RpcError(CopiedError):
-    """A call has failed, with a code.
+    """Raised when a remote call fails.
+
+    Raise it in a handler to respond with a specific error code.
 
     Attributes:
-        code: why.
-        message: what was wrong, with the value, and how to fix it.
-        details: further information as plain values (str, int, float, bool, None, list, dict).
-        origin: where the error comes from.
-        executed: False if the handler certainly never ran, so that the call can be repeated; None if that is not known;
-            True if it ran.
-        endpoint: the address of the node that had the call last, for clients with several nodes.
-        remote_traceback: the server's traceback; only from a server in dev mode.
-        names_nodes: the message has addresses that only the operators of this process should see.
+        code: The status code.
+        message: A human-readable description of the error.
+        details: Additional data, made of built-in types (str, int, float, bool, None, list, dict).
+        origin: Whether the error came from this process, the connection or the server.
+        executed: True if the handler ran, None if that is unknown, and False if it definitely did not run, in which
+            case the call is safe to retry.
+        endpoint: The address of the last node that was tried, if the client has several nodes.
+        remote_traceback: The server's traceback. Only set if the server runs in dev mode.
+        names_nodes: Whether the message contains internal addresses that only operators should see.
+
+    Example:
+        ```python
+        try:
+            order = await orders.get(7)
+        except rpcfw.RpcError as error:
+            print(error.code, error.message)
+        ```
     """
 
     names_nodes = False
@@ -94,32 +104,36 @@ class RpcError(CopiedError):
         return f"{text}\n\nremote traceback:\n{self.remote_traceback}" if self.remote_traceback else text
 
     def __repr__(self) -> str:
-        # not from `args`, as the message may have been extended
+        # Do not use `args`, because the message may have been extended since.
         return f"{type(self).__name__}({self.code}, {self.message!r})"
 
 
 class _Addressed(Protocol):
-    """An `Endpoint`. Its module must not be imported here."""
+    """Structural type for `Endpoint`, which this module must not import."""
 
     @property
     def address(self) -> str: ...
 
 
 REDIRECT_TO = "redirect_to"
-"""The key in an error's details for the address of the node to ask instead."""
+"""The key in `RpcError.details` that holds the address of a redirect target."""
 
 
 class Redirect(RpcError):
-    """Raise it in a handler to send the caller to another node, before doing anything for the call.
+    """Raise this in a handler to redirect the caller to another node.
 
-        raise rpcfw.Redirect("tcp://10.0.0.2:7000")
-
-    The client's `Retry` repeats the call there, if the client knows the node. Without an address it tries other nodes.
+    Raise it before the handler has any side effects. The client's `Retry` middleware retries the call on the target
+    node, provided that the client knows that node. If you omit the address, the client tries other nodes.
 
     Args:
-        to: the node's address or endpoint, as clients know it; None if it is not known.
-        message: replaces the default message.
-        retry_after_s: the number of seconds that the next attempt should wait, for example for an election.
+        to: The address or endpoint of the target, as clients know it, or None if it is unknown.
+        message: A message to use instead of the default one.
+        retry_after_s: Seconds to wait before the next attempt, for example during a leader election.
+
+    Example:
+        ```python
+        raise rpcfw.Redirect("tcp://10.0.0.2:7000")
+        ```
     """
 
     def __init__(
@@ -129,35 +143,41 @@ class Redirect(RpcError):
         details: dict[str, Any] = {REDIRECT_TO: to} if to else {}
         if retry_after_s is not None:
             details["retry_after_s"] = retry_after_s
-        where = f"ask {to}" if to else "ask another one"
-        message = message or f"this node does not take the call: {where}"
+        where = f"try {to}" if to else "try another node"
+        message = message or f"this node cannot handle the call: {where}"
         super().__init__(Code.UNAVAILABLE, message, details, executed=False)
 
     @property
     def to(self) -> str | None:
-        """The address of the node to ask, if the error has one."""
+        """The address of the redirect target, or None if there is none."""
         to = self.details.get(REDIRECT_TO)
         return to if isinstance(to, str) and to else None
 
 
 class ProtocolError(Exception):
-    """The peer violated the wire format, so the connection is closed. The message names the rule."""
+    """Raised when the peer violates the wire protocol. The connection is closed, and the message gives the reason."""
 
 
 class InterfaceError(TypeError):
-    """A service was declared wrongly. Raised while the class is decorated; names class, method, parameter and fix."""
+    """Raised when a service declaration is invalid.
+
+    It is raised when the class is decorated. The message names the class, method and parameter, and suggests a fix.
+    """
 
 
 @dataclass_transform(kw_only_default=False, field_specifiers=(dataclasses.field,))
 class ServiceError(CopiedError):
-    """Base class of declared errors, which arrive at the caller as the same class, with their annotated fields.
+    """Base class for declared errors, which the caller receives as the same class with the same fields.
 
+    Subclasses become dataclasses that compare by identity, like other exceptions. Declare them with
+    ``@rpcfw.method(raises=[OutOfStock])``. The caller receives an undeclared error as `RpcError`.
+
+    Example:
+        ```python
         class OutOfStock(rpcfw.ServiceError):
             sku: str
             left: int = 0
-
-    A subclass becomes a dataclass that compares by identity, like other exceptions. List it in
-    ``@rpcfw.method(raises=[OutOfStock])``; an error that is not listed arrives as `RpcError`.
+        ```
     """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:

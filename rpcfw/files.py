@@ -1,6 +1,6 @@
-"""Reads and writes files as streams of pieces, with the disk access in a thread.
+"""Read and write files as streams of chunks, with disk I/O in a thread.
 
-A method can return `read_file` to send a file, and pass a received stream to `write_file`.
+To send a file, return `read_file` from a method. To save a received stream, pass it to `write_file`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,22 @@ from pathlib import Path
 __all__ = ["read_file", "write_file"]
 
 PIECE_BYTES = 256 * 1024
-"""The size of one frame, and of the credit of a stream."""
+"""The default chunk size. It matches the default frame size and flow control window."""
 
 
 async def read_file(
     path: str | os.PathLike[str], *, offset: int = 0, piece_bytes: int = PIECE_BYTES
 ) -> AsyncIterator[bytes]:
-    """Read a file in pieces, from `offset` on. If it cannot be opened, the first piece raises OSError."""
+    """Read a file as a stream of chunks.
+
+    Args:
+        path: The file to read.
+        offset: The position to start from, in bytes.
+        piece_bytes: The maximum size of each chunk.
+
+    Raises:
+        OSError: The file cannot be opened. Raised when you request the first chunk.
+    """
     file = await asyncio.to_thread(open, path, "rb")
     try:
         file.seek(offset)
@@ -35,10 +44,13 @@ async def read_file(
 async def write_file(
     path: str | os.PathLike[str], pieces: AsyncIterator[bytes], *, max_bytes: int | None = None
 ) -> int:
-    """Write a stream of pieces to a file, and return its size.
+    """Write a stream of chunks to a file and return the number of bytes written.
 
-    The file gets its name, or replaces an existing one, when it is complete. If the stream fails or is cancelled,
-    nothing is left. Raises OSError if the file cannot be written, or is larger than `max_bytes`.
+    The data is written to a temporary file, which replaces `path` once it is complete. If the stream fails or is
+    cancelled, the temporary file is removed.
+
+    Raises:
+        OSError: The file cannot be written, or the data exceeds `max_bytes`.
     """
     path, size = Path(path), 0
     part = path.with_name(f".{secrets.token_hex(8)}.part")
@@ -47,9 +59,7 @@ async def write_file(
         with file:
             async for piece in pieces:
                 if max_bytes is not None and size + len(piece) > max_bytes:
-                    raise OSError(
-                        errno.EFBIG, f"the file is larger than the {max_bytes:,} bytes that are allowed"
-                    )
+                    raise OSError(errno.EFBIG, f"the file is larger than the limit of {max_bytes:,} bytes")
                 size += await asyncio.to_thread(file.write, piece)
         await asyncio.to_thread(os.replace, part, path)
     except BaseException:

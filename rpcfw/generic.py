@@ -1,7 +1,8 @@
-"""Calls without an interface: the server describes its service, and messages are plain values.
+"""Call a service without its interface class, using the schema that the server provides.
 
-This is for command lines, consoles and proxies. Only names are checked here: the server validates the arguments, and
-results come back as dict, list, str, bytes and numbers, without the classes that they were made from.
+Use this in command-line tools, consoles and proxies. The client only checks method and argument names, and the server
+validates the values. Results are returned as built-in types (dict, list, str, bytes and numbers), not as message
+classes.
 """
 
 from __future__ import annotations
@@ -25,37 +26,55 @@ _Fields = tuple[tuple[str, bool], ...]
 
 
 async def services_of(client: Caller, *, metadata: Metadata | None = None) -> list[ServiceInfo]:
-    """The services of the server at the other end; the metadata goes with the question. Raises RpcError."""
+    """Return the services that the server provides.
+
+    Args:
+        client: A client connected to the server.
+        metadata: Metadata to send with the request, such as a token.
+
+    Raises:
+        RpcError: The request failed.
+    """
     return await with_options(make_stub(Reflection, client), metadata=metadata).list()
 
 
 async def schema_from(client: Caller, service: str, *, metadata: Metadata | None = None) -> Schema:
-    """What the server says of one of its services. Raises RpcError NOT_FOUND naming those it has."""
+    """Fetch the schema of a service from the server.
+
+    Raises:
+        RpcError: With code NOT_FOUND, if the service does not exist. The message lists the available services.
+    """
     return await with_options(make_stub(Reflection, client), metadata=metadata).describe(service)
 
 
 async def generic_stub(client: Caller, service: str, *, metadata: Metadata | None = None) -> GenericStub:
-    """A stub of a service by its name alone. Raises RpcError NOT_FOUND naming the services that the server has.
+    """Create a stub for a service, given only its name.
 
     Args:
-        client: makes the calls.
-        service: its name on the wire.
-        metadata: sent with the question what the service is, and with each call of the stub, such as a token.
+        client: The client used to make calls.
+        service: The service name, such as ``"shop.Orders"``.
+        metadata: Metadata to send with the schema request and with every call, such as a token.
+
+    Raises:
+        RpcError: With code NOT_FOUND, if the service does not exist. The message lists the available services.
     """
     schema = await schema_from(client, service, metadata=metadata)
     return GenericStub(client, service_from_schema(schema)).with_options(metadata=metadata)
 
 
 class GenericStub(Stub):
-    """Calls methods by name, with arguments by name; what has a default may be left out.
+    """A stub that calls methods by name, with keyword arguments. Arguments that have a default can be omitted.
 
+    Declared errors are raised as subclasses of `GenericError` that are generated from the schema. They have the same
+    names and fields as the server's exception classes, but are distinct from any class that you import.
+
+    Example:
+        ```python
         orders = await generic_stub(client, "shop.Orders")
-        order = await orders.call("get", order_id=7)            # {"id": 7, "items": [...]}
+        order = await orders.call("get", order_id=7)  # {"id": 7, "items": [...]}
         async for event in orders.stream("watch", user="ada"):
-            ...
-
-    Declared errors are raised as exceptions of generated classes, which have the names and fields that the server says.
-    They derive from `GenericError`, and are no classes of this program.
+            print(event)
+        ```
     """
 
     def __init__(self, client: Caller, spec: ServiceSpec) -> None:
@@ -64,21 +83,35 @@ class GenericStub(Stub):
 
     @as_coroutine_function
     def call(self, method: str, /, **arguments: Any) -> Awaitable[Any]:
-        """Make a call whose reply is one value. Raises TypeError for wrong arguments, RpcError as any call does."""
+        """Call a method that returns a single value.
+
+        Raises:
+            TypeError: The arguments do not match the method, or the method returns a stream.
+            RpcError: The call failed.
+        """
         spec = self.method(method)
         if spec.kind.streams_out:
             raise TypeError(f"{spec.path} replies with a stream; use .stream({method!r}, ...)")
         return self._call(spec, bind_arguments(spec, (), arguments))
 
     def stream(self, method: str, /, **arguments: Any) -> AsyncIterator[Any]:
-        """Make a call whose reply is a stream. Raises TypeError for wrong arguments, RpcError as any call does."""
+        """Call a method that returns a stream.
+
+        Raises:
+            TypeError: The arguments do not match the method, or the method does not return a stream.
+            RpcError: The call failed.
+        """
         spec = self.method(method)
         if not spec.kind.streams_out:
             raise TypeError(f"{spec.path} replies with one value; use .call({method!r}, ...)")
         return self._stream(spec, bind_arguments(spec, (), arguments))
 
     def method(self, name: str) -> MethodSpec:
-        """A method by its name on the wire. Raises RpcError UNIMPLEMENTED naming those that the service has."""
+        """Look up a method by its wire name.
+
+        Raises:
+            RpcError: With code UNIMPLEMENTED, if there is no such method. The message lists the available methods.
+        """
         found = self.spec.methods.get(name)
         if found is None:
             known = ", ".join(self.spec.methods)
@@ -88,17 +121,17 @@ class GenericStub(Stub):
 
 
 class GenericError(Exception):
-    """A declared error of a service known by its schema alone. Its class has the error's name."""
+    """Base class for declared errors raised by a `GenericStub`. Each subclass is named after the declared error."""
 
     _made_of: ClassVar[_Fields | None] = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # pickle finds no class that was made from a schema, so it is made again
+        # pickle cannot import a class that was generated from a schema, so recreate the class.
         return _error_again, (type(self).__name__, self._made_of, self.args), self.__dict__
 
 
 def service_from_schema(schema: Schema) -> ServiceSpec:
-    """The description of a service that can be called, made from its schema. All values are sent as they are given."""
+    """Build a `ServiceSpec` from a schema, for use with `GenericStub`. Argument values are sent without conversion."""
     name, definitions = schema["service"], schema["definitions"]
     fingerprints = Fingerprints(definitions)
     methods = {
@@ -111,7 +144,8 @@ def service_from_schema(schema: Schema) -> ServiceSpec:
 def _method(
     service: str, schema: Schema, definitions: Mapping[str, Schema], fingerprint: Fingerprint
 ) -> MethodSpec:
-    # What is UNSET is not sent. Those with a default come last, as Python has it; the wire goes by name.
+    # UNSET arguments are not sent. Python requires parameters with defaults to come last. Reordering them is safe
+    # because arguments are sent by name.
     in_order = sorted(schema["parameters"], key=lambda parameter: not parameter["required"])
     parameters = []
     for parameter in in_order:
@@ -137,7 +171,7 @@ def _method(
 
 
 def _error(schema: Schema, definitions: Mapping[str, Schema]) -> type[Exception]:
-    """A class for a declared error: with its fields, or with plain arguments where it has none."""
+    """Create the class for a declared error. An error without fields takes positional arguments instead."""
     if schema["type"]["kind"] != "ref":
         return _error_class(schema["name"], None)
     fields = definitions[schema["type"]["name"]]["fields"]
@@ -148,7 +182,7 @@ def _error_class(name: str, fields: _Fields | None) -> type[Exception]:
     if fields is None:
         return type(name, (GenericError,), {"__module__": __name__})
     body: dict[str, Any] = {field: None for field, required in fields if not required}
-    # KW_ONLY, so that a field with a default may stand before one without.
+    # KW_ONLY allows a field with a default to precede one without.
     body["__annotations__"] = {"_": dataclasses.KW_ONLY, **{field: Any for field, _ in fields}}
     body |= {"__module__": __name__, "_made_of": fields}
     return types.new_class(

@@ -17,11 +17,11 @@ __all__ = ["Health", "Status"]
 
 HEALTH = "rpcfw.Health"
 MAX_WATCHES = 1000
-"""The limit of open watches at one server, as anybody may open them."""
+"""The maximum number of open watches per server. The limit is needed because any client can open one."""
 
 
 class Status(enum.StrEnum):
-    """The status of a service."""
+    """The health status of a service."""
 
     SERVING = "SERVING"
     NOT_SERVING = "NOT_SERVING"
@@ -30,10 +30,15 @@ class Status(enum.StrEnum):
 
 @service(HEALTH)
 class Health:
-    """Reports the status of the services of the server that serves it.
+    """The built-in health check service, which reports the status of each service on a server.
 
     Attributes:
-        ended: the server is shutting down, so every service is NOT_SERVING.
+        ended: Whether the server is shutting down, in which case every service is NOT_SERVING.
+
+    Example:
+        ```python
+        server.health.set("shop.Orders", Status.NOT_SERVING)
+        ```
     """
 
     def __init__(self, services: Iterable[str]) -> None:
@@ -44,27 +49,30 @@ class Health:
 
     @idempotent
     async def check(self, service: str = "") -> Status:
-        """The status of a service; the empty name means all of them together. NOT_FOUND for an unknown service."""
+        """Return the status of a service, or of the whole server if the name is empty.
+
+        Fails with NOT_FOUND if the service is unknown.
+        """
         status = self.status(service)
         if status is Status.SERVICE_UNKNOWN:
             raise RpcError(Code.NOT_FOUND, f"there is no service {service!r} here; there are {self._known()}")
         return status
 
     async def watch(self, service: str = "") -> AsyncIterator[Status]:
-        """The status of a service, now and after each change, until the server shuts down."""
+        """Stream the current status of a service and every change to it, until the server shuts down."""
         if self._watches >= MAX_WATCHES:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{MAX_WATCHES:,} watches are open here; use check instead",
+                f"{MAX_WATCHES:,} watches are already open; use check instead",
                 executed=False,
             )
         self._watches += 1
         try:
-            told: Status | None = None
+            last_sent: Status | None = None
             while True:
                 status = self.status(service)
-                if status is not told:
-                    told = status
+                if status is not last_sent:
+                    last_sent = status
                     yield status
                 elif self.ended:
                     return
@@ -75,7 +83,7 @@ class Health:
 
     @local
     def status(self, service: str = "") -> Status:
-        """The status of a service; SERVICE_UNKNOWN for an unknown name."""
+        """Return the status of a service, or SERVICE_UNKNOWN if there is no such service."""
         if service:
             known = self._statuses.get(service, Status.SERVICE_UNKNOWN)
             return Status.NOT_SERVING if self.ended and known is Status.SERVING else known
@@ -84,13 +92,14 @@ class Health:
 
     @local
     def set(self, service: str, status: Status) -> None:
-        """Set the status of a service; the empty name means all services. Call it on the server's loop.
+        """Set the status of a service, or of all services if the name is empty.
 
-        Clients learn it by heartbeats, and call the service at other servers while it is NOT_SERVING.
+        Call this on the server's event loop. Clients receive the status through heartbeats, and send their calls to
+        other servers while the service is NOT_SERVING.
 
         Raises:
-            KeyError: this server has no such service.
-            ValueError: the status is neither SERVING nor NOT_SERVING.
+            KeyError: The server has no such service.
+            ValueError: The status is neither SERVING nor NOT_SERVING.
         """
         if status not in (Status.SERVING, Status.NOT_SERVING):
             raise ValueError(f"status={status!r} must be Status.SERVING or Status.NOT_SERVING")
@@ -102,12 +111,12 @@ class Health:
 
     @local
     def services(self) -> list[str]:
-        """The names of all services."""
+        """Return the names of all services."""
         return [*self._statuses]
 
     @local
     def unhealthy(self) -> list[str]:
-        """The services that were set NOT_SERVING."""
+        """Return the names of the services that were set to NOT_SERVING."""
         return [name for name, status in self._statuses.items() if status is not Status.SERVING]
 
     @local
@@ -117,7 +126,7 @@ class Health:
 
     @local
     def end(self) -> None:
-        """The server shuts down: all services become NOT_SERVING, and watches end after sending that."""
+        """Mark the server as shutting down. All services become NOT_SERVING, and watches end after reporting it."""
         self.ended = True
         self._changed.notify()
 

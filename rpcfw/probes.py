@@ -1,7 +1,7 @@
-"""Liveness and readiness probes of a server over HTTP, for Kubernetes and other process managers.
+"""HTTP liveness and readiness probes, for Kubernetes and other process managers.
 
-Paths and answers are those of Kubernetes' API server: ``/livez`` and ``/readyz`` answer 200 or 503, with a line for
-each check if one fails or with ``?verbose``. The status of each service comes from `health`.
+The paths and responses follow the Kubernetes API server: ``/livez`` and ``/readyz`` return 200 or 503. If a check fails
+or ``?verbose`` is given, the response lists every check. Service statuses come from `rpcfw.health`.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 MAX_LAG_S = 1.0
-"""The lag of the event loop above which the server counts as not alive: probes usually time out after a second."""
+"""The event loop lag above which the liveness probe fails. Probes usually time out after one second."""
 _LAG_INTERVAL_S = 0.25
 
 
 class ProbedServer(Protocol):
-    """What `Probes` needs of a server: a `Server`, or an object that represents several."""
+    """The server interface that `Probes` requires. Implemented by `Server` and by groups of servers."""
 
     @property
     def health(self) -> Health:
-        """The status of its services."""
+        """The server's health service."""
         ...
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The endpoints it listens on; empty before it does."""
+        """The endpoints that the server listens on. Empty until it starts listening."""
         ...
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
@@ -45,7 +45,7 @@ class ProbedServer(Protocol):
 
 
 class ProbedRegistration(Protocol):
-    """What `Probes` needs of a registration: `rpcfw.register` returns one."""
+    """The registration interface that `Probes` requires. `rpcfw.register` returns such an object."""
 
     @property
     def registered(self) -> asyncio.Event:
@@ -55,11 +55,11 @@ class ProbedRegistration(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Check:
-    """The result of one check.
+    """The result of a single liveness or readiness check.
 
     Attributes:
-        name: the name of the check.
-        problem: what is wrong, as a sentence; empty if the check has passed.
+        name: The name of the check.
+        problem: The reason for the failure, or an empty string if the check passed.
     """
 
     name: str
@@ -70,7 +70,7 @@ class Check:
 
 
 class ServerChecks:
-    """The checks behind `Probes`, without HTTP. Internal: `rpcfw run` answers them from another thread."""
+    """The checks that `Probes` serves, without the HTTP server. Internal: `rpcfw run` serves them from a thread."""
 
     def __init__(
         self,
@@ -86,17 +86,17 @@ class ServerChecks:
         server.before_drain(self._begin_drain)
 
     def alive(self) -> list[Check]:
-        """The checks of ``/livez``."""
+        """Run the liveness checks for ``/livez`` and return the results."""
         limit_s, lag_s = self._max_lag_s, self._lag.lag_s
         late = limit_s is not None and lag_s > limit_s
         problem = f"it lags by {lag_s * 1000:,.0f} ms; a handler blocks it, or the server is overloaded"
         return [Check("loop", problem if late else "")]
 
     def ready(self) -> list[Check]:
-        """The checks of ``/readyz``."""
+        """Run the readiness checks for ``/readyz`` and return the results."""
         served, health = self._served, self._served.health
         checks = [
-            Check("listening", "" if served.endpoints else "the server does not listen yet"),
+            Check("listening", "" if served.endpoints else "the server is not listening yet"),
             Check("draining", "the server is shutting down" if self._draining or health.ended else ""),
         ]
         for name in health.services():
@@ -122,29 +122,34 @@ class ServerChecks:
 
 
 class Probes(ServerChecks):
-    """Answers ``/livez`` and ``/readyz`` for a server. Use it as ``async with``, best outside that of the server.
+    """An HTTP server that provides the ``/livez`` and ``/readyz`` probes for an rpcfw server.
 
-        server = rpcfw.serve(Shop())
-        async with Probes(server), server:
-            await server.wait_closed()
+    ``/livez`` returns 200 unless the event loop is lagging. ``/healthz`` is an older alias for it. ``/readyz`` returns
+    200 if the server is listening, is not draining, is registered, and all of its services are SERVING.
 
-    In this order, the server is alive while it starts and drains, and ready in between. ``/livez`` answers 200 while
-    the event loop does not lag. ``/readyz`` answers 200 while the server listens and does not drain, all its services
-    are SERVING, and it is registered. ``/healthz`` is an old name of ``/livez``.
+    Use it as an async context manager and enter it before the server, so that the liveness probe also succeeds during
+    startup and graceful shutdown.
 
-    The answers name services and their problems, and there is no login, so be careful with addresses other than
-    loopback.
+    The probes require no authentication, and their responses reveal service names and problems. Take care if you listen
+    on an address other than loopback.
 
     Args:
-        server: the server to check.
-        listen: host and port; port 0 asks for a free one.
-        memberships: the registrations that the server needs to be ready.
-        max_lag_s: the average lag of the event loop, in seconds, above which the server is not alive; None for no
+        server: The server to check.
+        listen: The host and port to listen on. Use port 0 to pick a free port.
+        memberships: Registrations that must succeed before the server is ready.
+        max_lag_s: The average event loop lag, in seconds, above which the liveness probe fails. None disables the
             limit.
 
     Raises:
-        ValueError: `listen` is not a host and a port, or `max_lag_s` is not more than 0.
+        ValueError: `listen` is not a host and port, or `max_lag_s` is not positive.
         ImportError: aiohttp is not installed.
+
+    Example:
+        ```python
+        server = rpcfw.serve(Shop())
+        async with Probes(server), server:
+            await server.wait_closed()
+        ```
     """
 
     def __init__(
@@ -169,7 +174,7 @@ class Probes(ServerChecks):
 
     @property
     def address(self) -> str:
-        """Host and port, the actual one once it listens: ``127.0.0.1:8080``."""
+        """The host and port, such as ``127.0.0.1:8080``. Once listening, this has the port that was actually bound."""
         return self._pages.address
 
     async def __aenter__(self) -> Self:
@@ -200,7 +205,7 @@ def probe_pages(
 
 
 def _response(name: str, checks: Sequence[Check], *, verbose: bool) -> tuple[int, str]:
-    """The HTTP status and the text of an answer."""
+    """Return the HTTP status and body of a probe response."""
     passed = not any(check.problem for check in checks)
     if passed and not verbose:
         return 200, "ok\n"

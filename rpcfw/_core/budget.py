@@ -1,7 +1,7 @@
-"""How much memory the connections of a client or server may hold for messages, and when they may take it.
+"""Memory budgets for the messages that a client or server is receiving.
 
-Memory for a large body is best taken at once, but a peer could stop half-way and leave it taken. So each connection has
-to earn what it takes early, by bytes that have come.
+Allocating a large body's buffer up front is fastest, but a peer could stall and hold on to that memory. The amount that
+a connection may preallocate therefore depends on how many bytes it has already delivered.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ _TRUSTED_FOLD = 8
 _MOST_TRUSTED_BYTES = 2 * 1024 * 1024
 _MOST_EARNED_BYTES = 4 * 1024 * 1024
 _EARLY_PART = 4
-"""Only a fourth of a budget may be taken for bytes that have not arrived: peers which stop half-way leave the rest."""
+"""At most a quarter of the budget can be preallocated, so that stalled peers cannot exhaust it."""
 
 
 class Budget:
-    """The memory that all connections of one client or server may hold for messages.
+    """A limit on the message memory of all connections of one client or server.
 
     Args:
-        limit: bytes in all.
+        limit: The total number of bytes.
     """
 
     __slots__ = ("limit", "used")
@@ -30,47 +30,47 @@ class Budget:
         self.used = 0
 
     def take(self, size: int) -> bool:
-        """Reserve; False when it would go over the limit."""
+        """Reserve `size` bytes. Return False if that would exceed the limit."""
         if self.used + size > self.limit:
             return False
         self.used += size
         return True
 
     def take_early(self, size: int) -> bool:
-        """Reserve for what has not come yet; False when it would take the use over a part of the limit."""
+        """Reserve memory for data yet to arrive. Return False if usage would exceed a quarter of the limit."""
         return self.used + size <= self.limit // _EARLY_PART and self.take(size)
 
     def give(self, size: int) -> None:
-        """Give back what was taken."""
+        """Release `size` reserved bytes."""
         self.used -= size
 
 
 class EarlyMemory:
-    """Memory that one connection has taken for large bodies of which part has yet to come.
+    """Tracks the memory that one connection has preallocated for partially received bodies.
 
     Args:
-        budget: what it is taken from.
+        budget: The budget to reserve memory from.
 
     Attributes:
-        taken: how much it is now.
+        taken: The number of bytes currently reserved.
     """
 
     __slots__ = ("_budget", "_earned", "taken")
 
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
-        self._earned = 0  # bytes of the messages that have come whole
+        self._earned = 0  # total size of the fully received messages
         self.taken = 0
 
     def take(self, size: int, arrived: int) -> bool:
-        """Take memory for a body of this size, if the peer has earned that.
+        """Reserve memory for a whole body, and return whether that was allowed.
 
-        Together, the bodies of a connection get memory in proportion to what has arrived over it. So a peer that stops
-        half-way cannot hold much more than it has sent.
+        The allowance is proportional to the data received on the connection, so a stalled peer cannot hold much more
+        memory than it has sent.
 
         Args:
-            size: of the body.
-            arrived: how much of it has come.
+            size: The size of the body.
+            arrived: The number of bytes of the body received so far.
         """
         if not LARGE_BYTES <= size <= _MOST_TRUSTED_BYTES:
             return False
@@ -81,14 +81,14 @@ class EarlyMemory:
         return True
 
     def give(self, size: int) -> None:
-        """Give back what was taken for a body."""
+        """Release the memory reserved for a body."""
         self._budget.give(size)
         self.taken -= size
 
     def earn(self, size: int) -> bool:
-        """A message of this size has come whole.
+        """Record that a complete message of `size` bytes was received.
 
-        Returns whether it was large, and what has come is enough for the next one whatever its size.
+        Return True if the message was large and the allowance now covers any body that can be preallocated.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MOST_TRUSTED_BYTES

@@ -1,7 +1,8 @@
-"""A call as client, server and middleware see it, and the types of handlers and middleware.
+"""The `Call` object, and the handler and middleware types.
 
-A client is a stack of handlers that ends at a connection, a server one that ends at a skeleton. A middleware turns a
-handler into another. No I/O happens here. After go-kratos' ``middleware.Handler`` and tower's ``Service``.
+A client is a stack of handlers that ends in a connection, and a server is a stack that ends in a skeleton. Middleware
+wraps one handler in another. This module does no I/O. Modelled on go-kratos' ``middleware.Handler`` and tower's
+``Service``.
 """
 
 from __future__ import annotations
@@ -34,67 +35,73 @@ from rpcfw.errors import RpcError
 
 Route = CallRoute  # for programs that import it from here
 MAX_TIMEOUT_S = 42_949.0
-"""The longest deadline the wire can carry, in seconds (11.9 hours)."""
+"""The longest timeout that the wire format can represent, in seconds (11.9 hours)."""
 
 
 class CallContext(Protocol):
-    """The server's side of one call in progress: who asks, and what goes back beside the reply.
+    """The server-side state of a call in progress: the caller's identity and the reply metadata.
 
     Attributes:
-        principal: who is logged in; set by the middleware that finds out.
+        principal: The authenticated caller, set by the authentication middleware.
     """
 
     principal: Principal
 
     @property
     def certificate(self) -> Mapping[str, Any]:
-        """The caller's certificate as `ssl.SSLSocket.getpeercert` has it, if one was verified; else empty."""
+        """The caller's verified certificate in `ssl.SSLSocket.getpeercert` format, or an empty mapping."""
         ...
 
     @property
     def peer(self) -> str:
-        """The caller's address, for logs; with mutual TLS also the subject of its certificate."""
+        """The caller's address, for logging. With mutual TLS, it includes the certificate's subject."""
         ...
 
     @property
     def ended(self) -> bool:
-        """Whether the handler has ended; what it left running no longer serves this call."""
+        """Whether the handler has finished. Tasks that it left running are no longer part of the call."""
         ...
 
     @property
     def orphaned(self) -> bool:
-        """Whether the connection to the caller broke. No reply can be sent, but the caller may repeat the call."""
+        """Whether the connection to the caller was lost. No reply can be sent, but the caller may retry."""
         ...
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
-        """Send these with the reply. Later calls add to and overwrite earlier ones."""
+        """Set metadata to send with the reply. Repeated calls are merged, and later values win."""
 
 
 class Traffic(Protocol):
-    """Counts the bytes and items of one call, for observers. The client's connection calls it."""
+    """Receives the byte and item counts of one call from the client's connection, for observers."""
 
     def request(self, peer: str, size: int, /) -> None:
-        """The arguments were sent to this address, in `size` bytes."""
+        """Record that `size` bytes of arguments were sent to `peer`."""
 
     def reply(self, peer: str, size: int, /) -> None:
-        """This address has answered, with a result of `size` bytes; 0 for an error."""
+        """Record a reply of `size` bytes from `peer`. The size is 0 for an error."""
 
     def items(self, count: int, size: int, /, *, is_sent: bool) -> None:
-        """Items of a stream were sent or have arrived: `count` of them, in `size` bytes."""
+        """Record that `count` stream items, totalling `size` bytes, were sent or received."""
 
 
 class Call(msgspec.Struct, frozen=True, eq=False):
-    """One call, the same on both sides of the wire.
+    """An immutable description of a remote call, used by middleware on both the client and the server.
 
     Attributes:
-        method: what is called.
-        arguments: one value per parameter, in the order of the signature; an async iterator where the client streams.
-        deadline: when the call is to be over, in seconds of the running loop's clock; `math.inf` for never.
-        metadata_bytes: the metadata as it crosses the wire, read through `metadata`.
-        reply_metadata: client side: a dict to fill with what the server sends back, if the caller asked for it.
-        exchange: the older name of `server_context`. The constructor takes it by this name only.
-        route: client side: which nodes have had the call, and which may; None for most calls. See `CallRoute`.
-        traffic: client side: counts its bytes, if there are observers.
+        method: The method being called.
+        arguments: One value per parameter, in signature order. A stream argument is an async iterator.
+        deadline: The time at which the call expires, on the event loop's clock, or `math.inf` for no deadline.
+        metadata_bytes: The encoded metadata. Use `metadata` to read it.
+        reply_metadata: Client only. A dict that receives the reply metadata, if the caller requested it.
+        exchange: An older name for `server_context`. The constructor only accepts this name.
+        route: Client only. The `CallRoute` with the nodes that were tried or may be used. None for most calls.
+        traffic: Client only. Counts the call's bytes if the client has observers.
+
+    Example:
+        ```python
+        call = rpcfw.current_call()
+        print(call.method.path, call.peer, call.metadata.get("tenant"))
+        ```
     """
 
     method: MethodSpec
@@ -107,7 +114,7 @@ class Call(msgspec.Struct, frozen=True, eq=False):
     traffic: Traffic | None = None
 
     def __repr__(self) -> str:
-        """All fields but the metadata: calls are logged, and metadata may contain a token."""
+        """Show all fields except the metadata, which may contain a token that must not be logged."""
         hidden = f"metadata_bytes=<{len(self.metadata_bytes)} bytes>"
         names = self.__struct_fields__
         shown = [hidden if name == "metadata_bytes" else f"{name}={getattr(self, name)!r}" for name in names]
@@ -115,15 +122,19 @@ class Call(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def metadata(self) -> dict[str, str | bytes]:
-        """A new dict with the metadata. Editing it does not change the call; use `with_metadata` for that."""
+        """A copy of the call's metadata. Modifying it has no effect on the call; use `with_metadata` instead."""
         return unpack_metadata(self.metadata_bytes) if self.metadata_bytes else {}
 
     def with_metadata(self, metadata: MetadataChanges) -> Call:
-        """This call with these added to its metadata, for a middleware to hand on; None takes a name out.
+        """Return a copy of this call with updated metadata. A value of None removes the key.
 
+        Raises:
+            RpcError: With code INVALID_ARGUMENT, if a key or value is invalid.
+
+        Example:
+            ```python
             return await handler(call.with_metadata({"tenant": "acme"}))
-
-        Raises RpcError INVALID_ARGUMENT for a name or value that cannot be sent.
+            ```
         """
         return msgspec.structs.replace(self, metadata_bytes=add_metadata(self.metadata_bytes, metadata))
 
@@ -131,53 +142,53 @@ class Call(msgspec.Struct, frozen=True, eq=False):
 
         @property
         def server_context(self) -> CallContext | None:
-            """On the server's side, the call in progress: who asks, and what goes back beside the reply; else None."""
+            """The caller's identity and the reply metadata on the server, or None on the client."""
 
     @property
     def peer(self) -> str:
-        """The caller's address on the server's side, empty on the client's."""
+        """The caller's address on the server, or an empty string on the client."""
         return self.server_context.peer if self.server_context is not None else ""
 
     @property
     def principal(self) -> Principal:
-        """Who is logged in, on the server's side. Without a login it is a principal with an empty name."""
+        """The authenticated caller, on the server. The name is empty if the caller is not authenticated."""
         return self.server_context.principal if self.server_context is not None else NOBODY
 
     @property
     def is_over(self) -> bool:
-        """On the server's side, whether the handler has ended. Tasks that it left running are free of the deadline."""
+        """Whether the server's handler has finished. The deadline no longer applies to tasks that it left running."""
         return self.server_context is not None and self.server_context.ended
 
     def argument(self, name: str) -> Any:
-        """The argument of that name. Raises KeyError when the method has no such parameter."""
+        """Return the argument with the given name. Raises KeyError if the method has no such parameter."""
         for parameter, value in zip(self.method.parameters, self.arguments, strict=True):
             if parameter.name == name:
                 return value
         raise KeyError(f"{self.method.path} has no parameter {name!r}")
 
     def remaining_s(self, loop: asyncio.AbstractEventLoop) -> float:
-        """Seconds until the deadline, negative when it has passed, `math.inf` without one."""
+        """Return the seconds until the deadline: negative if it has passed, or `math.inf` if there is none."""
         return self.deadline - loop.time()
 
 
 setattr(Call, "server_context", Call.exchange)  # noqa: B010  # a second name for the slot; a property would be slower
 
 Handler = Callable[[Call], Awaitable[Any]]
-"""Answers a call; what it returns is the result, or an async iterator of items where the method streams out."""
+"""An async callable that takes a `Call` and returns its result, or an async iterator for a streaming method."""
 
 
 Recover = Callable[[Call, float, RpcError], Awaitable[Any]]
-"""Decides the outcome of a failed attempt: returns a result, perhaps of another attempt, or raises.
+"""A callback that handles a failed attempt by returning a result, possibly from a retry, or by raising.
 
-Takes the call, the time at which the attempt began by the loop's clock, and the error.
+It receives the call, the attempt's start time on the loop's clock, and the error.
 """
 
 
 class RetryableHandler(abc.ABC):
-    """A handler that can be given a function to call if it fails.
+    """A handler that accepts a callback to run on failure.
 
-    So `Retry` adds no coroutine to the calls that succeed. Connections, clusters and observers are such handlers, and
-    `retryable` makes one of any other.
+    This lets `Retry` avoid an extra coroutine for successful calls. Connections, clusters and observers implement this
+    interface. Use `retryable` to adapt any other handler.
     """
 
     def __call__(self, call: Call) -> Awaitable[Any]:
@@ -186,11 +197,11 @@ class RetryableHandler(abc.ABC):
 
     @abc.abstractmethod
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make a call. If it fails with an RpcError and there is a `recover`, that decides the outcome."""
+        """Make a call. If it fails with an RpcError and `recover` is given, return the result of `recover`."""
 
 
 class _Retryable(RetryableHandler):
-    """Gives any handler an `attempt`, by a coroutine around it."""
+    """Adapts any handler to `RetryableHandler` by wrapping it in a coroutine."""
 
     def __init__(self, handler: Handler) -> None:
         self._handler = handler
@@ -207,7 +218,7 @@ class _Retryable(RetryableHandler):
 
 
 def retryable(handler: Handler) -> RetryableHandler:
-    """The handler itself if it is a `RetryableHandler`, else wrapped in one."""
+    """Return the handler as a `RetryableHandler`, wrapping it if necessary."""
     return handler if isinstance(handler, RetryableHandler) else _Retryable(handler)
 
 
@@ -223,27 +234,27 @@ class Direct:
         self.function = function
 
     def __call__(self, call: Call) -> Awaitable[Any]:
-        """Call it."""
+        """Call the service method with the call's arguments."""
         return self.function(*call.arguments)
 
 
 Middleware = Callable[[Handler], Handler]
-"""Wraps a handler in another. Built once per client or server, never per call."""
+"""A function that takes a handler and returns a new handler. It is called once per client or server, not per call."""
 
 Items = AsyncIterator[Any]
 
 
 def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
-    """Stack middleware on a handler; the first of the list is outermost. With none, the handler itself.
+    """Wrap a handler in middleware and return the result. The first middleware in the list is the outermost.
 
-    Raises TypeError for a middleware that gives no handler, or one whose calls have no result.
+    Raises TypeError if a middleware does not return a handler, or if its handler does not return a result.
     """
     for wrap in reversed(middleware):
         below, handler = handler, wrap(handler)
         name = getattr(wrap, "__qualname__", type(wrap).__qualname__)
         if not callable(handler):
             raise TypeError(
-                f"the middleware {name} returned {handler!r}, not a handler; does it lack its `return`?"
+                f"the middleware {name} returned {handler!r}, not a handler; is a `return` missing?"
             )
         if returns_nothing(handler):
             if not inspect.iscoroutinefunction(handler):
@@ -253,9 +264,9 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
 
 
 def _watched(wrap: Middleware, handler: Handler, name: str) -> Handler:
-    """Check at each call whether a middleware loses a result, since its handler has no `return` with a value.
+    """Wrap a middleware whose handler never returns a value, to detect discarded results.
 
-    That is right for methods that return None. Otherwise the call fails with a TypeError that says how to fix it.
+    Returning nothing is correct for methods that return None. Other calls fail with a TypeError that suggests a fix.
     """
     results: ContextVar[list[Any]] = ContextVar("rpcfw_results")
 
@@ -277,14 +288,18 @@ def _watched(wrap: Middleware, handler: Handler, name: str) -> Handler:
 
 
 def _no_result(name: str) -> str:
-    return f"the middleware {name} gives no result back"
+    return f"the middleware {name} does not return the result"
 
 
 _current: ContextVar[Call | None] = ContextVar("rpcfw_call", default=None)
 
 
 def current_call() -> Call:
-    """The call that this code is serving. Raises LookupError outside a handler."""
+    """Return the call that is currently being handled.
+
+    Raises:
+        LookupError: Called outside a handler.
+    """
     call = serving()
     if call is None:
         raise LookupError(
@@ -294,7 +309,7 @@ def current_call() -> Call:
 
 
 serving: Callable[[], Call | None] = _current.get if choice.compiled is None else choice.compiled.serving
-"""The call that this code is serving, or None outside a handler; calls made on its behalf inherit its deadline."""
+"""Return the call being handled, or None outside a handler. Outgoing calls inherit its deadline."""
 
 if choice.compiled is not None:
     choice.compiled.set_up(call=Call, current_call=_current, make_carrier=make_carrier)
@@ -308,12 +323,16 @@ enter_call: Callable[[Call], object] = _current.set
 
 @contextlib.contextmanager
 def detached() -> Iterator[None]:
-    """For work that outlives the call being served: calls made in it inherit no deadline and no priority.
+    """Detach a block of code from the call that is being handled.
 
-    This holds for tasks started in it too.
+    Use this for background work that outlives the call. Calls made inside the block, or in tasks started inside it, do
+    not inherit the current call's deadline or priority.
 
-    with rpcfw.detached():
-        self.tasks.add(asyncio.create_task(self.notify(order)))
+    Example:
+        ```python
+        with rpcfw.detached():
+            self.tasks.add(asyncio.create_task(self.notify(order)))
+        ```
     """
     token = _current.set(None)
     try:
@@ -323,21 +342,26 @@ def detached() -> Iterator[None]:
 
 
 def set_reply_metadata(metadata: Metadata) -> None:
-    """Send metadata back beside the reply of the call being served. Raises LookupError outside a handler."""
+    """Set metadata to send with the reply to the current call.
+
+    Raises:
+        LookupError: Called outside a handler.
+        RpcError: With code INVALID_ARGUMENT, if a key or value is invalid.
+    """
     call = current_call()
     assert call.server_context is not None
-    pack_metadata(metadata)  # a wrong value is told here, where it was given
+    pack_metadata(metadata)  # validate now, so that the traceback points at the caller
     call.server_context.set_reply_metadata(metadata)
 
 
 def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool = False) -> None:
-    """Refuse a timeout that cannot be kept. Raises ValueError or TypeError naming `what`.
+    """Validate a timeout. Raises ValueError or TypeError if it is invalid.
 
     Args:
-        timeout_s: None for no limit.
-        what: the option or method that the error names.
-        may_have_passed: also accept 0, and what ``ends_at - time()`` gives when that is over, such as -0.013. A
-            negative whole number is refused all the same: it is a mistake, such as -1 for "no limit".
+        timeout_s: The timeout, or None for no limit.
+        what: The option or method to name in the error message.
+        may_have_passed: Also accept 0 and negative fractions such as -0.013, which ``ends_at - time()`` produces after
+            the deadline. Negative whole numbers are still rejected, because -1 is a common mistake for "no limit".
     """
     if timeout_s is not None and type(timeout_s) not in (int, float):
         check_number(timeout_s, f"{what}: timeout_s")

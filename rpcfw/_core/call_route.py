@@ -1,4 +1,4 @@
-"""The route of one call through the nodes of a service: where it may go, and a log of who sent it where."""
+"""`CallRoute`, which restricts the nodes that a call may use and logs its routing decisions."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Any, NamedTuple
 from rpcfw._core.endpoint import Endpoint
 
 MAX_NOTES = 1000
-"""The number of decisions that a route keeps."""
+"""The maximum number of decisions that a route records."""
 
 
 class Note(NamedTuple):
-    """One decision about a call.
+    """A routing decision.
 
     Attributes:
-        at: seconds of the loop's clock.
-        who: the part that decided: ``retry``, ``router``, ``balancer``, ``breaker`` ...
-        what: what it decided, and why, in words.
+        at: The time of the decision, on the event loop's clock.
+        who: The component that decided, such as ``retry``, ``router``, ``balancer`` or ``breaker``.
+        what: A description of the decision and its reason.
     """
 
     at: float
@@ -25,27 +25,35 @@ class Note(NamedTuple):
 
 
 class Outcomes(list[tuple[str, Any]]):
-    """What became of a call at each node: pairs of an address and a result, or an exception."""
+    """The results of a broadcast, as pairs of a node's address and its result or exception."""
 
 
 class CallRoute:
-    """Client side: the way one call takes through the nodes. A call gets one from its caller, or when it is retried.
+    """A client-side record of how a call was routed between nodes.
 
-    Give one to a call to learn afterwards who decided what: ``rpcfw.with_options(stub, route=route)``, then print it.
+    Pass one to a call to see the routing decisions afterwards, or to pin the call to a node. A call that is retried
+    gets one automatically.
 
     Attributes:
-        tried: addresses of nodes that the call was given to, in order; other ones are preferred for its next attempt.
-        pinned: the address of the only node that may take it, or None.
-        every: whether each node is to take it (broadcast); what comes back is `Outcomes` then.
-        moved: whether it was taken from a node that did not answer, and given to another.
-        redirects: how often a server has sent it on to another node; `pinned` is the one that was named last.
-        notes: who decided what.
+        tried: The addresses of the nodes that were tried, in order. The next attempt prefers other nodes.
+        pinned: The address of the only node that may handle the call, or None.
+        every: Whether to broadcast the call to all nodes. If so, the result is a list of (address, outcome) pairs.
+        moved: Whether the call failed over from an unresponsive node to another one.
+        redirects: The number of times the call was redirected. `pinned` holds the last redirect target.
+        notes: The recorded routing decisions.
+
+    Example:
+        ```python
+        route = rpcfw.CallRoute()
+        await rpcfw.with_options(orders, route=route).get(7)
+        print(route)
+        ```
     """
 
     __slots__ = ("every", "moved", "notes", "pinned", "redirects", "tried")
 
     def __init__(self, *, pinned: str | Endpoint | None = None, every: bool = False) -> None:
-        """Args: pinned: the node's address, or its endpoint."""
+        """Create a route. `pinned` can be an address or an `Endpoint`."""
         if isinstance(pinned, str) and "?" in pinned:  # a URL with options, as given to `connect`
             pinned = Endpoint.parse(pinned)
         if pinned is not None and not isinstance(pinned, str):
@@ -60,12 +68,12 @@ class CallRoute:
         self.notes: list[Note] = []
 
     def note(self, at: float, who: str, what: str) -> None:
-        """Note a decision; no more than `MAX_NOTES`, should one route be given to many calls."""
+        """Record a routing decision. At most `MAX_NOTES` are kept, in case the route is reused for many calls."""
         if len(self.notes) < MAX_NOTES:
             self.notes.append(Note(at, who, what))
 
     def __str__(self) -> str:
-        """A line for each decision, with milliseconds since the first."""
+        """Format one line per decision, with the milliseconds since the first one."""
         start = self.notes[0].at if self.notes else 0.0
         width = max((len(note.who) for note in self.notes), default=0)
         return "\n".join(

@@ -14,20 +14,26 @@ from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp")
 NETWORK_SCHEMES = ("tcp", "tls", "udp")
-"""Those with a host and a port."""
+"""The schemes that have a host and a port."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An address of a server.
+    """The address of a server.
 
     Attributes:
-        scheme: the transport, one of `SCHEMES`.
-        host: host name or IP address; empty for ``unix``; the name for ``mem``.
-        port: when listening, 0 asks the system for a free port. Always 0 for ``unix`` and ``mem``.
-        path: the path of the socket for ``unix``, otherwise empty.
-        weight: relative share of calls, 0 or more; 100 is usual.
-        labels: everything else in the query: zone, tag, options of the transport.
+        scheme: The transport: ``tcp``, ``tls``, ``unix``, ``mem`` or ``udp``.
+        host: The host name or IP address. Empty for ``unix``, and the endpoint's name for ``mem``.
+        port: The port. When listening, 0 picks a free port. Always 0 for ``unix`` and ``mem``.
+        path: The socket path for ``unix``, and empty otherwise.
+        weight: The relative share of calls for load balancing, 0 or more. Defaults to 100.
+        labels: The remaining query parameters, such as the zone, the tag and transport options.
+
+    Example:
+        ```python
+        endpoint = rpcfw.Endpoint.parse("tcp://10.0.0.1:7000?zone=a")
+        print(endpoint.port, endpoint.labels["zone"])
+        ```
     """
 
     scheme: str
@@ -39,11 +45,15 @@ class Endpoint:
 
     @classmethod
     def parse(cls, url: str | Endpoint) -> Endpoint:
-        """Read a URL. Raises ValueError that names the URL and how to fix it."""
+        """Parse an endpoint URL. An `Endpoint` is returned unchanged.
+
+        Raises:
+            ValueError: The URL is invalid.
+        """
         if isinstance(url, Endpoint):
             return url
         if not isinstance(url, str):
-            raise ValueError(f"{url!r} is not an endpoint: give each URL as an argument of its own")
+            raise ValueError(f"{url!r} is not an endpoint: pass each URL as a separate argument")
         parts = urlsplit(plain_url(url))
         if parts.scheme not in SCHEMES:
             raise ValueError(
@@ -52,11 +62,7 @@ class Endpoint:
         try:
             port = parts.port
         except ValueError as error:
-            hint = (
-                "; several addresses are one URL as static://HOST:PORT,HOST:PORT"
-                if "," in parts.netloc
-                else ""
-            )
+            hint = "; for several addresses, use static://HOST:PORT,HOST:PORT" if "," in parts.netloc else ""
             raise ValueError(f"{url!r}: {error}; a port is a number from 0 to 65535{hint}") from None
         if parts.scheme in NETWORK_SCHEMES and (not parts.hostname or port is None):
             raise ValueError(f"{url!r} lacks a host or a port: write {parts.scheme}://127.0.0.1:7000")
@@ -90,7 +96,7 @@ class Endpoint:
 
 
 def plain_url(text: str) -> str:
-    """A URL without surrounding spaces, line ends and quotes, as settings may have, and with a lower-case scheme."""
+    """Strip surrounding whitespace and quotes, which are common in config files, and lowercase the URL's scheme."""
     url = text.strip()
     if len(url) > 1 and url[0] == url[-1] and url[0] in "\"'":
         url = url[1:-1].strip()
@@ -99,6 +105,6 @@ def plain_url(text: str) -> str:
 
 
 def without_password(url: str) -> str:
-    """A URL for messages and logs, with passwords replaced by ``***``."""
+    """Return the URL with passwords replaced by ``***``, for error messages and logs."""
     url = re.sub(r"(://[^:/?#@]*):[^?#]*@", r"\1:***@", url, count=1)
     return re.sub(r"(password=)[^&#]*", r"\1***", url)

@@ -1,12 +1,12 @@
-"""The metadata by which a server recognizes a call that comes again. These names are part of the wire."""
+"""The metadata keys that let a server detect a retried call. They are part of the wire protocol."""
 
 from __future__ import annotations
 
 from typing import Final
 
 KEY: Final = ":key"
-"""The call's key: the same for all attempts at it."""
+"""The idempotency key, which is the same for all attempts of a call."""
 MEMORY: Final = ":memory"
-"""Names the memory of the server that was given the first attempt; no other server may run the call."""
+"""The ID of the idempotency store that received the first attempt. Servers with another store must not run the call."""
 SPAN: Final = ":span"
-"""Seconds from the first attempt that may have run to the deadline."""
+"""The seconds between the first attempt that may have executed and the deadline."""

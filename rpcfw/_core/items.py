@@ -1,7 +1,7 @@
-"""The items of a stream for their reader, one by one or in the batches in which they were received.
+"""Iterators that yield stream items individually or in the batches in which they were received.
 
-An async generator ends when a wait for its next item is cancelled, as by `asyncio.wait_for(anext(items), 0.2)`. The
-classes here do not: the next call continues where the cancelled one was.
+An async generator terminates if a wait for its next item is cancelled, as in `asyncio.wait_for(anext(items), 0.2)`.
+These iterators do not: the next read continues from the same position.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 T = TypeVar("T")
 Batch = Sequence[Any]
-"""At least one item, in order."""
+"""A non-empty sequence of stream items, in order."""
 
 
 class Batches(Protocol):
@@ -30,20 +30,20 @@ class Batches(Protocol):
 
 
 def is_cancel_safe(items: object) -> bool:
-    """Whether a wait for the next item may be cancelled without ending the stream or losing an item.
+    """Return whether a wait for the next item can be cancelled without ending the stream or losing an item.
 
-    Such an iterator has a true attribute `cancel_safe`. Async generators have none.
+    Cancel-safe iterators set the attribute `cancel_safe` to True. Async generators are not cancel-safe.
     """
     return getattr(items, "cancel_safe", False) is True
 
 
 class Items(AsyncGenerator[Any, None]):
-    """An async iterator of single items, made from one of batches. It can be closed.
+    """A closable async iterator that flattens batches into single items.
 
-    Several tasks may read it; each item goes to one of them.
+    Several tasks can read from it concurrently. Each item is delivered to only one of them.
 
     Args:
-        batches: the batches. This object closes them when it is closed.
+        batches: The source of the batches. Closing this iterator also closes the source.
     """
 
     __slots__ = ("_at_hand", "_batches", "_over")
@@ -89,7 +89,7 @@ class Items(AsyncGenerator[Any, None]):
         await self._batches.aclose()
 
     async def asend(self, value: None) -> Any:
-        """The next item. This method exists because streams may be declared as async generators."""
+        """Return the next item. This method exists because streams may be declared as async generators."""
         return await self.__anext__()
 
     async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> NoReturn:
@@ -98,9 +98,9 @@ class Items(AsyncGenerator[Any, None]):
         raise typ if val is None else val
 
     def batches(self) -> Batches:
-        """The batches as they were received. The first one is the rest of a batch that has been read in part.
+        """Return the remaining items in their original batches, starting with the rest of any partly read batch.
 
-        Closing this object or the batches ends the stream.
+        Closing either this object or the returned iterator ends the stream.
         """
         if not self._at_hand:
             return self._batches
@@ -134,7 +134,7 @@ class _Resumed:
 
 
 class _Singles:
-    """Batches of one item each. Not a generator, since that would have to be closed."""
+    """Yields each item as a batch of one. This is not a generator, because a generator would have to be closed."""
 
     __slots__ = ("_items",)
 
@@ -153,15 +153,15 @@ class _Singles:
 
 
 class WatchedItems:
-    """Items, or batches of them, with a function that is called once when they end.
+    """Wraps an iterator of items or batches, and runs a callback once when it ends.
 
-    An async generator cannot do this: if it is closed before its first item, its code never runs.
+    An async generator cannot do this, because its code never runs if it is closed before the first item.
 
     Args:
-        items: an async iterable.
-        ended: called with None after the last item, with the error of a failed stream, or with a `GeneratorExit` if the
-            stream was closed or garbage collected. If it raises, that replaces the error.
-        began: called when the first item has come.
+        items: An async iterable.
+        ended: Called with None after the last item, with the exception if the stream fails, or with a `GeneratorExit`
+            if it is closed or garbage collected. An exception from this callback replaces the original one.
+        began: Called when the first item arrives.
     """
 
     __slots__ = ("_began", "_ended", "_items", "_loop")
@@ -207,7 +207,7 @@ class WatchedItems:
         return item
 
     async def aclose(self) -> None:
-        """Close the items, then call the function."""
+        """Close the wrapped iterator, then run the `ended` callback."""
         try:
             close = getattr(self._items, "aclose", None)
             if close is not None:
@@ -231,31 +231,34 @@ class WatchedItems:
 
 
 def batches_of(items: Any) -> AsyncIterator[Batch]:
-    """The items of any async iterable in batches: the original ones if it has them, otherwise of one item each.
+    """Iterate over any async iterable in batches, using its own batches if it has them and single items otherwise.
 
-    Close the iterable, not the result.
+    Close the original iterable, not the returned iterator.
     """
     return aiter(items.batches()) if isinstance(items, Items) else _Singles(items)
 
 
 def through(items: Any, layer: Callable[[Any], Any]) -> Any:
-    """Apply a layer, such as `WatchedItems`, to items. If they have batches, it is applied to these, which is faster.
+    """Wrap a stream in a layer such as `WatchedItems`. If the stream has batches, wrap those, which is faster.
 
     Args:
-        items: an async iterable.
-        layer: makes an async iterator from another one, and closes that when it is closed.
+        items: An async iterable.
+        layer: A function that wraps an async iterator. Closing the wrapper must close the wrapped iterator.
     """
     return Items(layer(items.batches())) if isinstance(items, Items) else layer(items)
 
 
 def aclosing(items: AsyncIterator[T]) -> contextlib.AbstractAsyncContextManager[AsyncIterator[T]]:
-    """Return a context manager that closes a stream when the block ends, and so ends its call.
+    """Return an async context manager that closes a stream on exit, which also ends its call.
 
+    Use it instead of `contextlib.aclosing`, which type checkers reject for a method that returns `AsyncIterator`.
+
+    Example:
+        ```python
         async with rpcfw.aclosing(orders.watch("ada")) as items:
             async for item in items:
                 break
-
-    Use it instead of `contextlib.aclosing`, which type checkers reject for a method that returns `AsyncIterator`.
+        ```
     """
     closable: Any = items
     return contextlib.aclosing(closable) if hasattr(items, "aclose") else contextlib.nullcontext(items)

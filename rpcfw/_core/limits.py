@@ -1,4 +1,4 @@
-"""The sizes that one side of a connection accepts from the other."""
+"""Size and concurrency limits for the incoming data of a connection."""
 
 from __future__ import annotations
 
@@ -8,21 +8,26 @@ from typing import Any
 from rpcfw._core.checks.options import check_numbers
 
 MIN_FRAME_BYTES = 16 * 1024
-"""Every peer takes frames of this size, so that small messages need not be measured (RFC 9113 section 6.5.2)."""
+"""The frame size that every peer must accept, so that small messages need no size check (RFC 9113 section 6.5.2)."""
 MAX_SIZE = (1 << 31) - 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ConnectionLimits:
-    """What one side accepts from the other. Sizes in bytes.
+    """Limits on the data that one side of a connection accepts from its peer.
 
     Attributes:
-        max_frame_bytes: largest body of one frame; larger messages come in chunks.
-        max_message_bytes: largest message.
-        max_assemblies: chunked messages on their way at a time.
-        max_streams: calls in progress at a time on this connection.
-        max_metadata_bytes: metadata of one call.
-        window_bytes: credit of each stream at its start.
+        max_frame_bytes: The maximum size of a frame body. Larger messages are split into chunks.
+        max_message_bytes: The maximum size of a message.
+        max_assemblies: The maximum number of chunked messages being received at once.
+        max_streams: The maximum number of concurrent calls on the connection.
+        max_metadata_bytes: The maximum size of the metadata of one call.
+        window_bytes: The initial flow control window of each stream.
+
+    Example:
+        ```python
+        limits = rpcfw.ConnectionLimits(max_message_bytes=64 * 1024 * 1024)
+        ```
     """
 
     max_frame_bytes: int = 256 * 1024

@@ -1,4 +1,4 @@
-"""Metadata: what is sent beside the arguments and the result of a call, and how it is packed."""
+"""Encoding and decoding of metadata, the key-value pairs sent with a request or reply."""
 
 from __future__ import annotations
 
@@ -10,35 +10,37 @@ import msgpack
 from rpcfw.errors import Code, RpcError
 
 Metadata = Mapping[str, str | bytes]
-"""What is sent beside the arguments: lower-case names to text or bytes. Names that start with ":" are rpcfw's own."""
+"""Key-value pairs sent with a call. Keys are lowercase, values are str or bytes, and keys starting with ":" are
+reserved.
+"""
 
 MetadataChanges = Mapping[str, str | bytes | None]
-"""Metadata to add to what a call has. A name that is there gets the new value, and None takes it out."""
+"""Updates to a call's metadata. Existing keys are overwritten, and a value of None removes the key."""
 
 
 NO_METADATA: Metadata = types.MappingProxyType({})
 
 
 def pack_metadata(metadata: Metadata) -> bytes:
-    """Metadata as a msgpack map. Raises RpcError INVALID_ARGUMENT for a name or value that cannot be sent."""
+    """Encode metadata as a msgpack map. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
     for name, value in metadata.items():
         if not isinstance(name, str) or not name or name != name.lower():
             raise RpcError(
-                Code.INVALID_ARGUMENT, f"metadata name {name!r} must be lower-case text, not empty"
+                Code.INVALID_ARGUMENT, f"metadata name {name!r} must be a non-empty lower-case string"
             )
         if not isinstance(value, str | bytes):
-            raise RpcError(Code.INVALID_ARGUMENT, f"metadata {name!r} is {value!r}: give str or bytes")
+            raise RpcError(Code.INVALID_ARGUMENT, f"metadata {name!r} is {value!r}: expected str or bytes")
     return bytes(msgpack.packb(dict(metadata))) if metadata else b""
 
 
 def add_metadata(packed: bytes, changes: MetadataChanges) -> bytes:
-    """Packed metadata with these changes. Raises RpcError INVALID_ARGUMENT, as `pack_metadata` does."""
+    """Apply changes to encoded metadata. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
     merged = {**(unpack_metadata(packed) if packed else {}), **changes}
     return pack_metadata({name: value for name, value in merged.items() if value is not None})
 
 
 def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
-    """Read metadata. Raises RpcError INVALID_ARGUMENT when it is not a flat map of names to text or bytes."""
+    """Decode metadata. Raises RpcError INVALID_ARGUMENT unless it is a flat map from strings to strings or bytes."""
     try:
         metadata = msgpack.unpackb(
             data, max_map_len=1024, max_array_len=0, max_ext_len=0, strict_map_key=True
@@ -47,7 +49,7 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
             raise ValueError(f"a map was expected, not {type(metadata).__name__}")
         for name, value in metadata.items():
             if not isinstance(name, str) or not isinstance(value, str | bytes):
-                raise ValueError(f"{name!r}: {value!r} is not a name with text or bytes")
+                raise ValueError(f"{name!r}: {value!r} must have a str key and a str or bytes value")
     except (ValueError, RecursionError, msgpack.UnpackException) as error:
         raise RpcError(Code.INVALID_ARGUMENT, f"the metadata cannot be read: {error}") from None
     return metadata

@@ -32,19 +32,19 @@ from rpcfw.errors import Code, InterfaceError, RpcError
 class MethodCodec:
     """Encodes and decodes the calls of one method.
 
-    `encode_call` and `decode_result` are on the hot path, and raise the errors of msgspec. Pass these to `unsendable`
-    or to the plan's `decoding_error`, which find the invalid part.
+    `encode_call` and `decode_result` are on the hot path and raise raw msgspec errors. Pass those errors to
+    `unsendable` or the plan's `decoding_error` to locate the invalid value.
 
     Attributes:
-        is_plain: one message in each direction, and nothing else to do for the reply: no stream, not one-way, and no
-            observers (see `observed`). Such replies take the fast path.
-        arguments: the plan for all arguments but the stream.
-        result: the plan for the result of a unary call.
+        is_plain: Whether replies can take the fast path. True for unary methods that are not one-way and have no
+            observers (see `observed`).
+        arguments: The plan for all arguments except the stream.
+        result: The plan for the result of a unary call.
         decode_small: `decode_result` without size checks, for messages of up to `GUARDED_BYTES`.
-        items_in: the plan for what the client streams to the server; None where it streams nothing.
-        items_out: the plan for what the server streams to the client; None where it streams nothing.
-        stream_index: the position of the stream among the arguments; None where the client streams nothing.
-        errors: the codecs of the declared errors, by the names of their classes.
+        items_in: The plan for the items that the client streams, or None.
+        items_out: The plan for the items that the server streams, or None.
+        stream_index: The position of the stream argument, or None.
+        errors: The codecs of the declared errors, by class name.
     """
 
     __slots__ = ("_observed", "arguments", "decode_result", "decode_small", "encode_call", "errors", "is_plain",
@@ -71,7 +71,7 @@ class MethodCodec:
 
     @property
     def observed(self) -> Self:
-        """A copy for calls with observers. Its `is_plain` is False, so that replies take the path that tells them."""
+        """A copy for observed calls. Its `is_plain` is False, so replies take the path that notifies observers."""
         if self._observed is None:
             self._observed = copy.copy(self)
             self._observed.is_plain = False
@@ -89,7 +89,7 @@ class MethodCodec:
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     def unsendable(self, arguments: tuple[Any, ...], error: Exception) -> RpcError:
-        """The error to raise after `encode_call` has failed. It names the field and the value."""
+        """Return the error to raise after `encode_call` has failed. It names the field and the value."""
         problem = self.arguments.encoding_error(error, self._without_stream(arguments))
         return RpcError(Code.INVALID_ARGUMENT, f"{self.path}: {problem}", executed=False)
 
@@ -107,7 +107,7 @@ class MethodCodec:
 
 
 class ErrorCodec:
-    """Encodes a declared error, and makes it again: a dataclass by its fields, any other exception by its `args`."""
+    """Encodes and decodes a declared error: the fields of a dataclass, or the `args` of any other exception."""
 
     __slots__ = ("_names", "_plan", "error")
 
@@ -124,7 +124,7 @@ class ErrorCodec:
             )
 
     def encode(self, error: Exception) -> bytes:
-        """Raises MessageError if a field cannot be serialized."""
+        """Encode an error. Raises MessageError if a field cannot be serialized."""
         if self._plan is None:
             return encode_value(
                 [arg if isinstance(arg, str | int | float | bool | None) else str(arg) for arg in error.args]
@@ -137,7 +137,7 @@ class ErrorCodec:
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     def decode(self, data: bytes) -> Exception:
-        """Raises MessageError if the fields do not fit."""
+        """Decode an error. Raises MessageError if the fields do not match the class."""
         try:
             if self._plan is None:
                 return self.error(*msgspec.msgpack.decode(data, type=list[str | int | float | bool | None]))
@@ -155,7 +155,7 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def codec_of(spec: MethodSpec) -> MethodCodec:
-    """The codec of a method, made when it is first used. Raises InterfaceError for a type that cannot be serialized."""
+    """Return the cached codec of a method. Raises InterfaceError for a type that cannot be serialized."""
     try:
         return MethodCodec(spec)
     except InterfaceError:

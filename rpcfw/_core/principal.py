@@ -13,11 +13,18 @@ class Principal:
     """An authenticated user or service.
 
     Attributes:
-        name: the name of the user or service; empty for a caller without a login.
-        roles: the roles that ``@requires`` checks.
-        claims: further data from the credentials, such as the claims of a JSON Web Token.
-        expires_at: when the credentials expire, in seconds since 1970; `math.inf` for never.
-        actor: the service that calls on behalf of this user; None if the user calls directly.
+        name: The name of the user or service. Empty if the caller is not authenticated.
+        roles: The roles that ``@requires`` checks.
+        claims: Additional data from the credentials, such as the claims of a JSON Web Token.
+        expires_at: The Unix time at which the credentials expire, or `math.inf` if they never do.
+        actor: The service that is calling on behalf of this user, or None if the user is calling directly.
+
+    Example:
+        ```python
+        principal = rpcfw.current_call().principal
+        if "admin" in principal.roles:
+            print(principal.name)
+        ```
     """
 
     name: str
@@ -29,16 +36,16 @@ class Principal:
     def __post_init__(self) -> None:
         roles: Any = self.roles
         if isinstance(roles, str):
-            raise TypeError(f"roles={roles!r} is one text: write roles={{{roles!r}}}")
+            raise TypeError(f"roles={roles!r} is a string, not a set: write roles={{{roles!r}}}")
         object.__setattr__(self, "roles", frozenset(roles))
 
     def __bool__(self) -> bool:
-        """Whether the caller is logged in."""
+        """Return whether the caller is authenticated."""
         return bool(self.name)
 
 
 NOBODY: Final = Principal("")
-"""A caller without credentials."""
+"""The principal of an unauthenticated caller."""
 
 ON_BEHALF_OF: Final = "on-behalf-of"
-"""The metadata with the user on whose behalf a service calls. `rpcfw.auth.Login` reads it. Part of the protocol."""
+"""The metadata key for the user on whose behalf a service calls. Read by `rpcfw.auth.Login`. Part of the protocol."""

@@ -1,4 +1,4 @@
-"""`Reflection`, the service by which a server lists its services with their methods and schemas."""
+"""`Reflection`, the built-in service that lists a server's services, methods and schemas."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ class ServiceInfo:
 
 @service(REFLECTION)
 class Reflection:
-    """Lists and describes the services of the server that serves it."""
+    """The built-in service that lists and describes the services of a server."""
 
     def __init__(self, specs: Sequence[ServiceSpec]) -> None:
         self._specs = {spec.name: spec for spec in specs}
 
     @idempotent
     async def list(self) -> list[ServiceInfo]:
-        """All services of this server."""
+        """Return all services of this server."""
         return [ServiceInfo(s.name, s.version, [*s.methods], s.doc) for s in self._specs.values()]
 
     @idempotent
     async def describe(self, service: str) -> dict[str, Any]:
-        """The schema of a service: its methods, their parameters and results, all message types."""
+        """Return the schema of a service, including its methods, parameters, results and message types."""
         spec = self._specs.get(service)
         if spec is None:
             known = ", ".join(sorted(self._specs))

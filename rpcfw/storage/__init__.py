@@ -1,7 +1,7 @@
-"""Crash-safe files, for journals.
+"""Crash-safe file storage for journals.
 
-Programs use the interface `Storage`. `FileStorage` implements it in a directory, and `SimStorage` in `rpcfw.testing` in
-a simulation.
+Write your code against the `Storage` interface. `FileStorage` implements it with a directory on disk, and
+`rpcfw.testing.SimStorage` implements it for simulations.
 """
 
 from rpcfw.storage.files import FileStorage

@@ -1,4 +1,4 @@
-"""`FileStorage`, a storage in a directory. Its system calls run in a thread, so the loop never waits for a disk."""
+"""`FileStorage`, which stores files in a directory. System calls run in a thread, so they never block the loop."""
 
 from __future__ import annotations
 
@@ -20,13 +20,22 @@ _sync_data = getattr(os, "fdatasync", os.fsync)  # macOS has no fdatasync
 
 
 class FileStorage(SteppedStorage):
-    """A `Storage` in a directory, which is created if it is missing.
+    """A `Storage` backed by a directory on disk.
 
-    Close it at the end, or use it in ``async with``.
+    Use it as an async context manager, or call `close` when you are done.
+
+    Args:
+        directory: The directory to use. It is created if it does not exist.
 
     Raises:
-        BlockingIOError: another storage uses the directory; two journals in one would destroy each other.
-        NotADirectoryError: there is a file with that name.
+        BlockingIOError: Another storage has locked the directory. Sharing it would corrupt both journals.
+        NotADirectoryError: The path exists and is not a directory.
+
+    Example:
+        ```python
+        async with FileStorage("data") as storage:
+            await storage.append("journal", b"entry", sync=True)
+        ```
     """
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
@@ -37,14 +46,14 @@ class FileStorage(SteppedStorage):
 
     async def _in_thread(self, steps: Steps[T]) -> T:
         if self._closed:
-            raise ValueError(f"the storage in {str(self._directory.path)!r} is closed; make another one")
+            raise ValueError(f"the storage in {str(self._directory.path)!r} is closed; create a new one")
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         # run_in_executor would make a second future, which takes 20 us more.
         self._thread.submit(_run_steps, steps, done)
         return await done
 
     async def close(self) -> None:
-        """Finish the pending operations and end the thread. This does not sync."""
+        """Wait for pending operations and stop the worker thread. This does not sync any files."""
         if not self._closed:
             self._closed = True
             await asyncio.get_running_loop().run_in_executor(self._thread, self._directory.close)
@@ -86,7 +95,7 @@ def _fail(done: asyncio.Future[Any], error: Any) -> None:
 
 
 class _Directory:
-    """The system calls. A file stays open from the first append to the next sync, so that sync reports every error."""
+    """Performs the system calls. A file stays open from the first append until sync, so sync reports every error."""
 
     def __init__(self, path: Path) -> None:
         import fcntl  # not available on Windows, and not needed in simulations
@@ -94,9 +103,7 @@ class _Directory:
         self.path = path
         self._unsynced: dict[str, int] = {}
         if path.exists() and not path.is_dir():
-            raise NotADirectoryError(
-                errno.ENOTDIR, "a storage needs a directory, and this is a file", str(path)
-            )
+            raise NotADirectoryError(errno.ENOTDIR, "the storage path is a file, not a directory", str(path))
         if not path.is_dir():
             path.mkdir(parents=True)
             _sync_directory(path.parent)
@@ -107,7 +114,7 @@ class _Directory:
             os.close(self._lock)
             raise BlockingIOError(
                 errno.EWOULDBLOCK,
-                "another storage, perhaps in another process, uses this directory; give each one its own",
+                "another storage, possibly in another process, is using this directory",
                 str(path),
             ) from None
 

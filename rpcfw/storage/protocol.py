@@ -1,4 +1,4 @@
-"""The interface of a storage, and what it guarantees after a crash."""
+"""The `Storage` interface and its crash guarantees."""
 
 from __future__ import annotations
 
@@ -6,41 +6,43 @@ from typing import Protocol
 
 
 class Storage(Protocol):
-    """One directory of files.
+    """The interface for a directory of crash-safe files.
 
-    Operations take effect in the order of the calls, even if several are waiting. A cancelled one may have happened, or
-    may happen later. A name consists of letters, digits and ``. _ -``, and does not begin with a dot.
+    Operations take effect in the order in which they are called, even if several are pending. A cancelled operation may
+    still take effect, possibly later. File names can contain letters, digits and ``. _ -``, and must not start with a
+    dot.
 
     Raises:
-        OSError: an error of the disk, such as EIO or ENOSPC, or FileNotFoundError for a missing file.
-        ValueError: the name is not valid.
+        OSError: A disk error occurred, such as EIO or ENOSPC, or the file does not exist.
+        ValueError: The file name is invalid.
     """
 
     async def list_files(self) -> list[str]:
-        """The names of all files, sorted."""
+        """Return the names of all files, sorted."""
         ...
 
     async def read(self, name: str) -> bytes:
-        """The whole content of a file, including data that are not synced."""
+        """Return the contents of a file, including data that has not been synced."""
         ...
 
     async def append(self, name: str, data: bytes, *, sync: bool = False) -> None:
-        """Append to a file, which is created if it is missing. Until `sync`, a crash may lose any part of the data.
+        """Append data to a file, creating the file if it does not exist.
 
-        After an error, a part of the data may have been written.
+        Until the file is synced, a crash can lose any part of the data. If this method raises an error, part of the
+        data may have been written.
 
         Args:
-            name: the name of the file.
-            data: the data to append.
-            sync: also sync the file, which is faster than a separate operation.
+            name: The file name.
+            data: The data to append.
+            sync: Whether to also sync the file. This is faster than calling `sync` separately.
         """
         ...
 
     async def sync(self, name: str) -> None:
-        """Write appended data to the disk. After this they survive a crash.
+        """Flush appended data to disk so that it survives a crash.
 
-        After an error, data appended since the last sync may be lost, even if a later sync succeeds: write them again
-        with `replace`, or stop.
+        If this method raises an error, the data appended since the last sync may be lost, even if a later sync
+        succeeds. Either rewrite the file with `replace`, or stop.
         """
         ...
 
@@ -49,5 +51,5 @@ class Storage(Protocol):
         ...
 
     async def remove(self, name: str) -> None:
-        """Remove a file, durably."""
+        """Remove a file. Once this returns, the removal survives a crash."""
         ...

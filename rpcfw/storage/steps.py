@@ -1,4 +1,4 @@
-"""Implements the operations of a storage by system calls, in an order that is safe for a crash between any two.
+"""Implements storage operations as sequences of system calls that are safe if a crash occurs between any two.
 
 Each operation is a generator that yields before each system call. A real storage runs it in a thread. A simulated one
 lets time pass at each step, and may crash there. On the order of calls see Pillai et al., "All File Systems Are Not
@@ -22,14 +22,14 @@ _NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 
 
 class Files(Protocol):
-    """The system calls on one directory. Each raises OSError."""
+    """The system calls on one directory. Each can raise OSError."""
 
     def names(self) -> list[str]:
-        """The names of all files."""
+        """Return the names of all files."""
         ...
 
     def read(self, name: str) -> bytes:
-        """The content of a file."""
+        """Return the contents of a file."""
         ...
 
     def create(self, name: str, data: bytes) -> None:
@@ -41,7 +41,7 @@ class Files(Protocol):
         ...
 
     def sync(self, name: str) -> None:
-        """fdatasync."""
+        """Flush a file's data to disk with fdatasync."""
         ...
 
     def rename(self, old: str, new: str) -> None:
@@ -49,16 +49,16 @@ class Files(Protocol):
         ...
 
     def remove(self, name: str) -> None:
-        """Unlink."""
+        """Delete a file."""
         ...
 
     def sync_names(self) -> None:
-        """Fsync of the directory."""
+        """Flush the directory entries to disk with fsync."""
         ...
 
 
 class Performer(Protocol):
-    """Runs the operations one after the other."""
+    """Runs storage operations sequentially."""
 
     def __call__(self, steps: Steps[T], /) -> Coroutine[Any, Any, T]:
         """Run an operation after all earlier ones."""
@@ -74,27 +74,27 @@ class SteppedStorage:
         self._durable_names: set[str] = set()
 
     async def list_files(self) -> list[str]:
-        """Every file's name, sorted."""
+        """Return the names of all files, sorted."""
         return await self._perform(self._list())
 
     async def read(self, name: str) -> bytes:
-        """See `Storage.read`."""
+        """Return the contents of a file, including data that has not been synced."""
         return await self._perform(self._read(_checked(name)))
 
     async def append(self, name: str, data: bytes, *, sync: bool = False) -> None:
-        """See `Storage.append`."""
+        """Append data to a file, creating the file if necessary. See `Storage.append` for the guarantees."""
         await self._perform(self._append(_checked(name), data, sync))
 
     async def sync(self, name: str) -> None:
-        """See `Storage.sync`."""
+        """Flush appended data to disk. See `Storage.sync` for the guarantees."""
         await self._perform(self._sync(_checked(name)))
 
     async def replace(self, name: str, data: bytes) -> None:
-        """See `Storage.replace`."""
+        """Atomically replace the contents of a file, or create it."""
         await self._perform(self._replace(_checked(name), data))
 
     async def remove(self, name: str) -> None:
-        """See `Storage.remove`."""
+        """Remove a file. Once this returns, the removal survives a crash."""
         await self._perform(self._remove(_checked(name)))
 
     # ----------------------------------------------------------------------------------------------- the steps
@@ -151,6 +151,6 @@ class SteppedStorage:
 def _checked(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{name!r} cannot name a file: use up to 200 letters, digits and . _ - and no dot at the beginning"
+            f"{name!r} is not a valid file name: use up to 200 letters, digits and . _ - with no leading dot"
         )
     return name

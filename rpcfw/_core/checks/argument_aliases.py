@@ -1,7 +1,7 @@
-"""Older names of the fields of frozen dataclasses. docs/reference/deprecated-names.md lists all older names.
+"""Aliases for renamed fields of frozen dataclasses. docs/reference/deprecated-names.md lists them all.
 
-An older name is a field of its own, so that it also works in subclasses, in `dataclasses.replace` and `asdict`, and
-where a library makes the object from a configuration.
+Each alias is a real field, so it also works in subclasses, with `dataclasses.replace` and `asdict`, and with libraries
+that build the object from configuration.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from typing import Any
 
 
 def alias_field() -> Any:
-    """A field for an older name, or for `alias_values`. It is neither shown nor compared."""
+    """Return a field for an alias or for `alias_values`. It is excluded from repr and comparison."""
     return dataclasses.field(default=None, repr=False, compare=False, kw_only=True)
 
 
 def resolve_aliases(options: Any, **names: str) -> None:
-    """Give both names of each field the same value: ``resolve_aliases(self, misses="max_missed_heartbeats")``.
+    """Synchronize fields with their aliases: ``resolve_aliases(self, misses="max_missed_heartbeats")``.
 
-    `dataclasses.replace` passes both names. The field `alias_values` has their former values, which tell which of the
-    two it has changed. Raises TypeError if both were changed, to different values.
+    `dataclasses.replace` passes both names, so `alias_values` stores the previous values to detect which one changed.
+    Raises TypeError if both were changed to different values.
     """
     fields = options.__dataclass_fields__
     before = options.alias_values or [None] * len(names)

@@ -1,7 +1,7 @@
-"""Checks of arguments whose errors name the argument, the value and the fix.
+"""Argument validation, with error messages that name the argument, its value and a fix.
 
-They are for objects that are made once, such as a client, its options and policies, and too slow for calls. They check
-types; a class checks the range of its arguments itself. Nothing here imports another part of rpcfw.
+These checks are too slow to run per call. Use them for objects that are created once, such as clients, options and
+policies. They only check types, and each class checks its own value ranges. This module imports nothing from rpcfw.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _MAX_SHOWN = 80
 
 
 def check_object(value: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError for an object without the method, or a class in place of an object."""
+    """Raise TypeError if `value` lacks the method, or is a class instead of an instance."""
     if isinstance(value, type):
         fix = _as_code(value) if callable(getattr(value, method, None)) else example
         raise TypeError(f"{name}={shown(value)} is a class: write {fix}")
@@ -33,15 +33,15 @@ def check_object(value: object, name: str, method: str, example: str) -> None:
 
 
 def check_objects(values: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError unless it is a sequence of objects with the method."""
+    """Raise TypeError unless `values` is a sequence of objects that have the method."""
     for index, value in enumerate(_sequence_of(values, name, method, example)):
         check_object(value, f"{name}[{index}]", method, example)
 
 
 def check_middleware(values: object, name: str = "middleware") -> None:
-    """Raise TypeError unless it is a sequence of middleware, as far as that can be checked without calling them.
+    """Raise TypeError unless `values` is a sequence of middleware. The middleware is not called.
 
-    A class is accepted if its objects are handlers, that is if their `__call__` is a coroutine function.
+    A class is accepted if its instances are handlers, that is, if its `__call__` is a coroutine function.
     """
     for index, value in enumerate(_sequence_of(values, name, "__call__", "Retry()")):
         which = f"{name}[{index}]={shown(value)}"
@@ -58,20 +58,20 @@ def check_middleware(values: object, name: str = "middleware") -> None:
 
 
 def check_maker(value: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError unless it is a function without arguments that makes objects with the method.
+    """Raise TypeError unless `value` is a factory that takes no arguments and returns objects with the method.
 
     The function is not called, so only classes are checked for the method.
     """
     if not callable(value):
         if callable(getattr(value, method, None)):
             raise TypeError(
-                f"{name}={shown(value)} is one object, and each node needs its own: "
+                f"{name}={shown(value)} is an instance, but each node needs its own: "
                 f"write {name}=lambda: {_as_code(value)}"
             )
-        raise TypeError(f"{name}={shown(value)} is not a function that makes one: write {name}={example}")
+        raise TypeError(f"{name}={shown(value)} is not a factory function: write {name}={example}")
     if isinstance(value, type) and not callable(getattr(value, method, None)):
         raise TypeError(
-            f"{name}={shown(value)} makes objects without a method {method}(): write {name}={example}"
+            f"{name}={shown(value)} creates objects without a method {method}(): write {name}={example}"
         )
     try:
         signature = signature_of(value)
@@ -87,12 +87,12 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
 
 
 def check_instance(value: object, name: str, kind: type, example: str) -> None:
-    """Raise TypeError unless it is an instance of the class. For a dict, the message shows the equivalent call."""
+    """Raise TypeError unless `value` is an instance of `kind`. For a dict, the message shows the equivalent call."""
     if isinstance(value, kind):
         return
     if isinstance(value, Mapping) and value and all(isinstance(key, str) for key in value):
         example = f"{kind.__name__}({', '.join(f'{key}={shown(item)}' for key, item in value.items())})"
-    raise TypeError(f"{name}={shown(value)} is not an object of the class {kind.__name__}: write {example}")
+    raise TypeError(f"{name}={shown(value)} is not an instance of {kind.__name__}: write {example}")
 
 
 def explains_names(function: Callable[P, T]) -> Callable[P, T]:
@@ -115,7 +115,7 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def returns_nothing(function: object) -> bool:
-    """Whether a function certainly never returns a value, by its bytecode."""
+    """Return True if the function's bytecode shows that it never returns a value."""
     return isinstance(function, FunctionType) and _returns_nothing(function.__code__)
 
 
@@ -139,48 +139,48 @@ def _returns_nothing(code: CodeType) -> bool:
 
 
 def check_function(value: object, name: str, what: str, example: str) -> None:
-    """Raise TypeError unless it is callable; `what` names its argument in the message."""
+    """Raise TypeError unless `value` is callable. `what` describes the function's argument in the message."""
     if not callable(value):
         raise TypeError(f"{name}={shown(value)} is not a function of {what}: write {example}")
 
 
 def check_mapping(value: object, name: str, example: str) -> None:
-    """Raise TypeError unless it is a mapping with text as keys."""
+    """Raise TypeError unless `value` is a mapping with string keys."""
     if not isinstance(value, Mapping):
         raise TypeError(f"{name}={shown(value)} is not a dict: write {example}")
     for key in value:
         if not isinstance(key, str):
-            raise TypeError(f"{name}: the key {shown(key)} is not text: write {example}")
+            raise TypeError(f"{name}: the key {shown(key)} is not a string: write {example}")
 
 
 def check_text(value: object, name: str, example: str) -> None:
-    """Raise TypeError unless it is text."""
+    """Raise TypeError unless `value` is a string."""
     if not isinstance(value, str):
         fix = f'"{value}"' if isinstance(value, int | float) and not isinstance(value, bool) else example
-        raise TypeError(f"{name}={shown(value)} is not text: write {fix}")
+        raise TypeError(f"{name}={shown(value)} is not a string: write {fix}")
 
 
 def check_number(value: object, name: str) -> None:
-    """Raise TypeError unless it is a number. A text that contains a number is refused too."""
+    """Raise TypeError unless `value` is a number. Numeric strings are rejected too."""
     if isinstance(value, str):
         number = value.strip().removesuffix("%").removesuffix("s").strip()
         try:
             percent = value.strip().endswith("%")
             fix = f": write {float(number) / 100:g}" if percent else f": write {float(number):g}"
         except ValueError:
-            fix = ": give a number"
-        raise TypeError(f"{name}={shown(value)} is text{fix}")
+            fix = ": pass a number"
+        raise TypeError(f"{name}={shown(value)} is a string{fix}")
     if not isinstance(value, Real) or isinstance(value, bool):
         seconds: Callable[[], float] | None = getattr(value, "total_seconds", None)
-        fix = f"write {seconds():g}" if seconds is not None else "give a number"
+        fix = f"write {seconds():g}" if seconds is not None else "pass a number"
         raise TypeError(f"{name}={shown(value)} is not a number: {fix}")
 
 
 def shown(value: object) -> str:
-    """Format a value for a message: shortened, and a class by its name."""
+    """Format a value for an error message. Long values are truncated, and classes are shown by name."""
     if isinstance(value, type):
         return f"<class {value.__qualname__}>"
-    # The repr would be an address in memory.
+    # The default repr only shows a memory address.
     if type(value).__repr__ is object.__repr__ or inspect.isfunction(value):
         return f"<{getattr(value, '__name__', None) or type(value).__name__ + ' object'}>"
     text = repr(value)
@@ -188,7 +188,7 @@ def shown(value: object) -> str:
 
 
 def _sequence_of(values: object, name: str, method: str, example: str) -> Sequence[object]:
-    """The values, if they are in a sequence. Raises TypeError otherwise."""
+    """Return `values` if it is a sequence, and raise TypeError otherwise."""
     if isinstance(values, Sequence) and not isinstance(values, str | bytes):
         return values
     fix = _as_code(values) if callable(getattr(values, method, None)) else example
@@ -196,7 +196,7 @@ def _sequence_of(values: object, name: str, method: str, example: str) -> Sequen
 
 
 def _as_code(value: object) -> str:
-    """The code for a value in a message: a call of a class, or the name of a function."""
+    """Return example code for an error message: a constructor call or a function name."""
     if not isinstance(value, type):
         name: str = getattr(value, "__name__", None) or f"{type(value).__name__}(...)"
         return name

@@ -1,6 +1,6 @@
-"""Checks the numbers in a frozen dataclass of limits, which often come from a configuration file.
+"""Validates the numeric fields of frozen dataclasses of limits, which often come from configuration files.
 
-A wrong one would otherwise fail much later, in a callback of some connection, and name no field.
+Otherwise an invalid value would fail much later, in a connection callback, with an error that does not name the field.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from rpcfw._core.checks.arguments import check_number
 
 
 def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none: Any) -> None:
-    """Check the fields that `cls` declares as int or float, and give each value its declared type.
+    """Validate the int and float fields of `cls`, and convert each value to its declared type.
 
-    A count may be written as 1e9, or as `math.inf` for `most`. A time may be None, for never.
-    `for_none` names the fields in which None stands for another value.
+    A count can be written as 1e9, or as `math.inf`, which becomes `most`. A duration can be None, which means no limit.
+    `for_none` maps field names to the value to use instead of None.
 
     Raises:
-        TypeError: a value is not a number.
-        ValueError: a value is negative, or NaN.
+        TypeError: A value is not a number.
+        ValueError: A value is negative or NaN.
     """
     for field in dataclasses.fields(cls):
-        if field.type in ("int", "float", "float | None") and field.repr:  # an older name is not shown
+        if field.type in ("int", "float", "float | None") and field.repr:  # aliases have repr=False
             value = getattr(options, field.name)
             if value is None and field.name in for_none:
                 value = for_none[field.name]
@@ -36,7 +36,7 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
 
 
 def _checked(name: str, value: Any, most: int | None) -> Any:
-    """A time as it is; a count, which has a `most`, as an int."""
+    """Validate a value. Return a duration unchanged, or a count (if `most` is given) as an int."""
     if not isinstance(value, bool):
         check_number(value, name)
     if not value >= 0:

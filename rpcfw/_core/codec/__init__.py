@@ -1,4 +1,4 @@
-"""Encoding typed values to bytes and decoding them, with one plan for each declared type."""
+"""Encodes and decodes typed values, using one plan per declared type."""
 
 from rpcfw._core.codec.containers import GUARDED_BYTES
 from rpcfw._core.codec.encoders import Buffer, Encoded, encode_revealing, encode_value

@@ -1,4 +1,4 @@
-"""Finding the type that is declared at a path in a message, for errors about enums, Literals and classes."""
+"""Finds the type declared at a path in a message, for errors about enums, Literals and classes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _MOST_SHOWN = 12
 
 
 def choices_at(declared: Any, path: Sequence[str | int]) -> str:
-    """The values that are allowed at a path, as in "; it must be 'red' or 'blue'"; empty if any value of a type is."""
+    """Describe the values allowed at a path, as in "; it must be 'red' or 'blue'". Empty if unrestricted."""
     values = [value for part in types_at(bare(declared), path) for value in _choices(part)]
     if not values:
         return ""
@@ -23,7 +23,7 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
 
 def class_at(declared: Any, path: Sequence[str | int]) -> str:
-    """The name of the class that is declared at a path; empty if there is none, or more than one."""
+    """Return the name of the class declared at a path, or an empty string unless there is exactly one."""
     names = {part.__name__ for part in types_at(bare(declared), path) if _is_class_of_user(part)}
     return names.pop() if len(names) == 1 else ""
 

@@ -18,10 +18,10 @@ GUARDED_BYTES = 64 * 1024
 """Smaller messages are not checked, as they cannot hold more than 65,536 containers."""
 
 MAX_CONTAINERS = 250_000
-"""The most lists, maps and objects in one message."""
+"""The maximum number of lists, maps and objects in one message."""
 
 MAX_MODEL_VALUES = 100_000
-"""The most values in one message that pydantic validates."""
+"""The maximum number of values in a message that pydantic validates."""
 
 _CONTAINER_BYTES = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
 _FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
@@ -33,7 +33,7 @@ class ContainersError(ValueError):
 
 @remembered
 def holds_many(declared: Any) -> bool:
-    """Whether a type allows any number of containers, as a collection of anything but scalars does."""
+    """Return whether a type can contain an unbounded number of containers, as any collection of non-scalars can."""
     within: list[Any] = []
 
     def walk(part: Any) -> bool:
@@ -59,7 +59,7 @@ def holds_many(declared: Any) -> bool:
 
 @remembered
 def holds_models(declared: Any) -> bool:
-    """Whether a type contains pydantic models."""
+    """Return whether a type contains pydantic models."""
     return any(
         sort_of(get_origin(part) or part) == "model"
         for part in parts_of(declared, inside=("dataclass", "struct", "typed dict", "named tuple"))
@@ -67,7 +67,7 @@ def holds_models(declared: Any) -> bool:
 
 
 def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VALUES) -> None:
-    """Refuse a msgpack message with more than `limit` values. Raises ContainersError with size and limit."""
+    """Raise ContainersError if a msgpack message has more than `limit` values."""
     if len(data) > limit and _more_than(bytes(data), len(data), limit):
         raise ContainersError(
             f"the message of {len(data):,} bytes holds more than {limit:,} values, too many for pydantic models; "
@@ -76,7 +76,7 @@ def check_values(data: bytes | bytearray | memoryview, limit: int = MAX_MODEL_VA
 
 
 def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONTAINERS) -> None:
-    """Refuse a msgpack message with more than `limit` containers. Raises ContainersError with size and limit."""
+    """Raise ContainersError if a msgpack message has more than `limit` containers."""
     flat = bytes(data)
     suspects = len(flat) - len(flat.translate(None, _CONTAINER_BYTES))
     if suspects > limit and _more_than(flat, limit, len(flat)):
@@ -87,10 +87,9 @@ def check_containers(data: bytes | bytearray | memoryview, limit: int = MAX_CONT
 
 @functools.cache
 def _runs() -> re.Pattern[bytes]:
-    """A pattern for a run of msgpack values that are no containers, so that they are skipped at the speed of C.
+    """Return a regex that matches a run of non-container msgpack values, so that they can be skipped quickly.
 
-    Text and binary values longer than 15 bytes (31 with the shortest kind of head) are not matched. The caller skips
-    those.
+    It does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller skips those.
     """
     one_of = "[{}]".format
     kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
@@ -114,14 +113,12 @@ _FIXED = {
 _COUNTED = {
     b"\xc4\xd9": (1, 0), b"\xc5\xda": (2, 0), b"\xc6\xdb": (4, 0), b"\xc7": (1, 1), b"\xc8": (2, 1), b"\xc9": (4, 1)
 }  # fmt: skip
-"""First bytes of text, binary and extensions, with the size of their length field, and the number of further bytes that
-it does not count.
-"""
+"""First bytes of strings, binary values and extensions, with the length field's size and any extra bytes."""
 _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
 def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
-    """Parse the values of a msgpack message and count them. Malformed messages are left for the decoder to refuse."""
+    """Return whether a msgpack message exceeds either limit. Malformed messages are left for the decoder to reject."""
     position, containers, values, size, run = 0, 0, 0, len(data), _runs().match
     while position < size:
         if passed := run(data, position):

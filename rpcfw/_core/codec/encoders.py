@@ -1,8 +1,8 @@
-"""Encoding values by their declared type: `projection` decides what may be sent, and msgspec encodes it.
+"""Encodes values according to their declared type. `projection` selects the fields, and msgspec encodes them.
 
-Usually all objects are of the declared classes, which takes only a quick check. Otherwise the value is reduced to the
-declared fields. Unless it is an instance of the declared class, the result is also decoded again as the receiver will
-do it, so that an error is raised on the side that has the bug.
+Usually every object has exactly its declared class, which is quick to check. Otherwise the value is reduced to the
+declared fields. If it is not an instance of the declared class, the result is also decoded as the receiver would decode
+it, so that any error is raised in the sender, where the bug is.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rpcfw._core.speedups.choice import records
 
 Buffer = bytes | bytearray | memoryview
 Encoded = bytes | list[Buffer]
-"""One buffer, or several to be sent one after the other, which saves copying large payloads together."""
+"""One buffer, or a list of buffers to send in order, which avoids copying large payloads."""
 
 LARGE_BYTES = 64 * 1024
 """A bytes argument of at least this size is sent without being copied into the message."""
@@ -34,12 +34,12 @@ _UNKNOWN = object()
 def encoder_of(
     declared: Any, check: Callable[[bytes], object], encode_value: Callable[[Any], bytes]
 ) -> Callable[[Any], bytes]:
-    """Make the encoder for a declared type.
+    """Return the encoder for a declared type.
 
     Args:
-        declared: the type.
-        check: raises an error if a receiver would refuse a message.
-        encode_value: encodes a value that needs no reduction.
+        declared: The type.
+        check: Raises an error if a receiver would reject the encoded message.
+        encode_value: Encodes a value that needs no reduction.
     """
     projection = projection_of(declared)
     if projection.is_open:
@@ -99,7 +99,7 @@ def encoder_of(
 
 
 def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
-    """Make the encoder for `bytes`, which does not copy large ones."""
+    """Return an encoder for `bytes` that does not copy large values."""
 
     def encode_bytes(value: Any) -> Encoded:
         if type(value) is bytes and len(value) >= LARGE_BYTES:
@@ -110,9 +110,9 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
 
 
 def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Make the function that reduces arguments to their declared types; None if no type needs that.
+    """Return a function that reduces arguments to their declared types, or None if no type needs it.
 
-    Only message classes may have undeclared fields. All other mistakes are left for the receiver to refuse.
+    Only message classes can have undeclared fields. All other errors are left for the receiver to reject.
     """
     parts = [
         (place, name, projection_of(declared))

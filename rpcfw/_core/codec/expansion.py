@@ -1,8 +1,8 @@
-"""Replacing type aliases by their definitions for msgspec, which does not support those of typing_extensions, nor
-recursive ones.
+"""Expands type aliases for msgspec, which supports neither recursive aliases nor those from typing_extensions.
 
-A recursive alias is expanded for a few levels. Below these stands a placeholder class. When msgspec reaches it,
-`read_deeper` continues with a new expansion. So JSON-like values of any depth are validated at the speed of msgspec.
+A recursive alias is expanded for a few levels and then replaced with a placeholder class. When msgspec reaches the
+placeholder, `read_deeper` continues with a new expansion. This validates JSON-like values of any depth at msgspec's
+speed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, re
 from rpcfw._core.hints import parts_of as parts_in
 
 _MOST_SPELLED_OUT = 64
-"""An alias is expanded within itself until its last level would contain it this number of times."""
+"""A recursive alias is expanded until its last level would contain this many references to itself."""
 _READ_BY_MSGSPEC: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
 
 Hook = Callable[[Any, Any], Any]
@@ -52,7 +52,7 @@ def adapted(declared: Any) -> Any:
 
 
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Replace aliases and the types that only pydantic reads. `around` are the aliases being expanded."""
+    """Replace aliases and pydantic-only types. `around` lists the aliases that are being expanded."""
     if is_foreign(declared):
         return adapted(declared)
     if is_alias(declared):
@@ -61,7 +61,7 @@ def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
         return _spelled_out(declared, around)
     parts = tuple(expanded(part, around) for part in parts_in(declared))
     if is_union(declared) and any(isinstance(part, type) and issubclass(part, Deeper) for part in parts):
-        return _deeper(declared)  # msgspec cannot tell the placeholder class from other members of a union
+        return _deeper(declared)  # msgspec cannot handle a placeholder in a union
     return rebuilt(declared, parts)
 
 
@@ -115,14 +115,14 @@ def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
-    """A class with one field. msgspec caches its analysis of a type only for classes."""
+    """Return a Struct with a single field, because msgspec only caches its type analysis for classes."""
     holder = msgspec.defstruct("Holder", [("value", expanded(declared))], array_like=True)
     decoder_of(holder, hook)
     return holder
 
 
 def decoder_of(declared: Any, hook: Hook) -> msgspec.msgpack.Decoder[Any]:
-    """Make msgspec's decoder for a type, which may contain aliases, also in the fields of classes."""
+    """Create a msgspec decoder for a type that may contain aliases, including in the fields of classes."""
     # the Structs for the arguments of different methods often share the types of their fields
     parts = [field.type for field in fields_of(declared)] if sort_of(declared) == "struct" else [declared]
     if not any(map(holds_foreign, parts)):
@@ -139,9 +139,7 @@ _replacing = threading.Lock()
 
 @contextlib.contextmanager
 def _without_aliases(declared: Any) -> Iterator[None]:
-    """Replace the annotations of message classes by ones without aliases while msgspec reads them, which it does
-    once.
-    """
+    """Temporarily expand the aliases in message class annotations. msgspec reads them only once."""
     with _replacing:
         spelled_out: dict[Any, dict[str, Any]] = {}
         for part in parts_of(declared, inside=_READ_BY_MSGSPEC):

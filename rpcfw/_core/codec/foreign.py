@@ -50,7 +50,7 @@ def is_secret(cls: Any) -> bool:
 
 
 def mask_of(secret: Any) -> str:
-    """Return the text that stands for a secret in pydantic's JSON."""
+    """Return the mask that replaces a secret in pydantic's JSON output."""
     text = str(secret)
     return text.removeprefix("b").strip("'") if "SecretBytes" in _pydantic_names(type(secret)) else text
 

@@ -1,6 +1,6 @@
-"""Preparing a received value for pydantic: leaving out unset fields, and renaming fields to their aliases.
+"""Prepares a received value for pydantic by dropping unset fields and renaming fields to their aliases.
 
-Both follow the core schema by which pydantic validates the value, so they also reach nested models.
+Both steps follow pydantic's core schema, so they also apply to nested models.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class _Walker:
                 return schema, owner
 
     def _choose(self, choices: Any, value: Any) -> tuple[Schema, Schema]:
-        """Return the member of a union that a value belongs to. Classes are told apart by their Literal fields."""
+        """Return the union member that a value belongs to. Classes are distinguished by their Literal fields."""
         for choice in choices.values() if isinstance(choices, Mapping) else choices:
             schema, owner = self._resolve(choice[0] if isinstance(choice, tuple) else choice)
             if "choices" in schema:

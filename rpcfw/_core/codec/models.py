@@ -1,4 +1,4 @@
-"""Encoding pydantic models, as maps of their fields. Decoding is in `validators`."""
+"""Encodes pydantic models as maps of their fields. `validators` decodes them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcfw._core.speedups.choice import records
 _MISSING = object()
 _MOST_KNOWN = 4096
 _unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...]]] = {}
-"""The fields of models whose values are all sent unchanged: their names, and their keys if they are unset."""
+"""The field names, and the keys for unset fields, of models whose values need no conversion."""
 
 
 def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -55,7 +55,7 @@ def dump(serializer: Any, value: Any, **options: Any) -> Any:
 
 
 def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
-    """Put back what pydantic's serialization loses: the secrets that it has masked, and the marks of unset fields."""
+    """Restore the masked secrets and the unset-field marks that pydantic's serialization drops."""
     cls = type(original)
     if isinstance(dumped, str):
         is_masked = hasattr(cls, "get_secret_value") and is_secret(cls) and dumped == mask_of(original)
@@ -87,7 +87,7 @@ def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dic
 
 @functools.lru_cache(maxsize=_MOST_KNOWN)
 def packer_of(model: Any) -> Callable[[Any], Any]:
-    """Make the function that converts an instance of a model, or of a subclass, to a map of the model's fields.
+    """Return a function that converts an instance of a model or its subclass to a map of the model's fields.
 
     Values that msgpack supports are not converted. pydantic converts all others, as for JSON.
     """
@@ -129,12 +129,12 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
 
 
 def written_fields(model: Any) -> dict[str, str]:
-    """The fields that pydantic has to convert, each with the serialization mode."""
+    """Return the fields that pydantic must convert, with the serialization mode of each."""
     return {name: mode for name in model.model_fields if (mode := _written(model, name))}
 
 
 def _written(model: Any, name: str) -> str:
-    """The serialization mode of a field; empty if its value is sent unchanged."""
+    """Return a field's serialization mode, or an empty string if its value is sent unchanged."""
     info = model.model_fields[name]
     if mode := _custom_mode(model, name):
         return mode
@@ -158,7 +158,7 @@ def _is_conditional(model: Any, name: str) -> bool:
 
 
 def _custom_mode(model: Any, name: str) -> str:
-    """The mode of a field's own serializer; empty if it has none."""
+    """Return the mode of a field's custom serializer, or an empty string if it has none."""
     for serializer in model.__pydantic_decorators__.field_serializers.values():
         if name in serializer.info.fields or "*" in serializer.info.fields:
             return _mode(serializer.info.when_used)

@@ -1,8 +1,7 @@
-"""Converting subclasses and look-alikes of built-in types: subclasses of str or datetime, numpy scalars, lazy strings,
-other collections.
+"""Converts subclasses and equivalents of built-in types, such as numpy scalars, lazy strings and other collections.
 
-They are sent as the built-in type, since a declared `str` means text of any class. Message classes are handled
-elsewhere, because only a declared type says which of their fields may be sent.
+They are sent as the built-in type, because a field declared as `str` should accept any kind of string. Message classes
+are handled elsewhere, because only the declared type determines which of their fields can be sent.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ _CONVERTERS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 
 @functools.lru_cache(maxsize=4096)
 def converter_of(cls: type) -> Callable[[Any], Any] | None:
-    """The function that converts objects of a class to a built-in value; None if there is none."""
+    """Return the function that converts instances of a class to a built-in type, or None."""
     # before float, which may be the base of a numpy scalar
     if hasattr(cls, "dtype") and hasattr(cls, "tolist"):
         return _from_array_library

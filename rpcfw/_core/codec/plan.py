@@ -1,8 +1,8 @@
-"""Plans: how values of a declared type are encoded and decoded.
+"""Plans, which encode and decode the values of a declared type.
 
-A plan is made once for each type and mostly consists of functions in C. The declared type alone decides which library
-is used: msgspec for built-in types, dataclasses and Structs, pydantic-core for pydantic models in them, and a pydantic
-TypeAdapter for unions of models, which msgspec cannot tell apart.
+A plan is created once per type and consists mostly of C functions. The declared type determines the library: msgspec
+for built-in types, dataclasses and Structs, pydantic-core for pydantic models, and a pydantic TypeAdapter for unions of
+models, which msgspec cannot distinguish.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _UNCHANGING = (str, bytes, int, float, type(None), enum.Enum)
 
 
 def size_of(body: Encoded) -> int:
-    """Total number of bytes."""
+    """Return the total size of an encoded body in bytes."""
     return len(body) if isinstance(body, bytes) else sum(map(len, body))
 
 
@@ -67,9 +67,9 @@ def size_of(body: Encoded) -> int:
 class Plan:
     """Encodes and decodes values of one declared type.
 
-    `encode` and `decode` raise the errors of the library that does the work. Pass these to `encoding_error` or
-    `decoding_error`, which find the invalid part. So valid messages cost nothing extra. `decode_small` is `decode`
-    without the size checks, for messages of up to `GUARDED_BYTES`.
+    `encode` and `decode` raise the underlying library's errors, so valid messages incur no overhead. Pass those errors
+    to `encoding_error` or `decoding_error` to locate the invalid value. `decode_small` is `decode` without the size
+    checks, for messages of up to `GUARDED_BYTES`.
     """
 
     type: Any
@@ -92,16 +92,16 @@ class Plan:
         return self.decode(head + binary)
 
     def encoding_error(self, error: Exception, value: Any) -> MessageError:
-        """The error to raise after `encode` has failed."""
+        """Return the error to raise after `encode` has failed."""
         return error if isinstance(error, MessageError) else explain_encoding(error, value)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
-        """The error to raise after `decode` has failed."""
+        """Return the error to raise after `decode` has failed."""
         return explain_decoding(error, data, self.decode, self.read or self.type)
 
 
 def plan_of(declared: Any, *, reveal: bool = False) -> Plan:
-    """The plan of a declared type. Raises TypeError, with the reason, if the type cannot be serialized.
+    """Return the plan for a declared type. Raises TypeError if the type cannot be serialized.
 
     Secrets are masked unless `reveal` is true.
     """
@@ -129,14 +129,14 @@ _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
 
 
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
-    """The plan for a stream: encodes single items, and decodes arrays of items."""
+    """Return the plan for a stream, which encodes single items and decodes arrays of items."""
     batch = plan_of(list[item])
     encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode  # as one buffer
     return Plan(item, encode, batch.decode, batch.decode_small, list[item])
 
 
 def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
-    """The valid items at the beginning of a batch that was refused as a whole."""
+    """Return the valid items at the start of a batch that failed to decode."""
     items: list[Any] = []
     with contextlib.suppress(Exception):
         for item in msgspec.msgpack.decode(batch, type=list[msgspec.Raw]):
@@ -147,13 +147,13 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
 def plan_of_arguments(
     name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, *, reveal: bool = True
 ) -> ArgumentsPlan:
-    """The plan for a call's arguments, which are a tuple in Python and a map with names on the wire.
+    """Return the plan for a call's arguments, which are a tuple in Python and a map on the wire.
 
     Args:
-        name: the name for errors.
-        fields: name, declared type and default of each argument.
-        required: the value that stands for no default.
-        reveal: whether the values of secrets are sent.
+        name: The name to use in error messages.
+        fields: The name, declared type and default of each argument.
+        required: The sentinel that means "no default".
+        reveal: Whether to send the values of secrets.
     """
     if not all(default is required or isinstance(default, _UNCHANGING) for _, _, default in fields):
         return _make_arguments_plan(name, fields, required, reveal)
@@ -171,9 +171,9 @@ def plan_of_arguments(
 def _known_arguments_plan(
     fields: tuple[tuple[str, Any, type, Any], ...], required: Any, reveal: bool
 ) -> ArgumentsPlan:
-    """One plan for all methods with the same parameters.
+    """Return a cached plan, shared by all methods with the same parameters.
 
-    The types of defaults are compared too, because 1 equals True.
+    The cache key includes the types of the defaults, because 1 equals True.
     """
     return _make_arguments_plan(
         "arguments", [(name, declared, default) for name, declared, _, default in fields], required, reveal
@@ -234,7 +234,7 @@ def _after(
 
 
 def _default(value: Any) -> Any:
-    """A default in msgspec's form. Mutable ones are copied for each call that uses them."""
+    """Convert a default to a msgspec field. Mutable defaults are copied for each call that uses them."""
     if isinstance(value, _UNCHANGING):
         return msgspec.field(default=value)
     return msgspec.field(default_factory=lambda: copy.deepcopy(value))
@@ -254,7 +254,7 @@ class ArgumentsPlan(Plan):
     decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """As in `Plan`."""
+        """Decode a message that was received in two parts. See `Plan.decode_parts`."""
         before = head[:-_BINARY_HEAD_BYTES]
         for name, place in self.binaries:
             if before.endswith(name):
@@ -263,16 +263,16 @@ class ArgumentsPlan(Plan):
         return self.decode(head + binary)
 
     def encoding_error(self, error: Exception, value: Any) -> MessageError:
-        """As in `Plan`, but names the argument."""
+        """Return the error to raise after `encode` has failed. It names the invalid argument."""
         return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)))
 
 
 def _decoders(
     declared: Any, parts: Sequence[Any] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """Decoders for messages of any size, and for small ones.
+    """Return two decoders: one for messages of any size, and one for small messages.
 
-    `parts` are the field types of a class that was made for one method.
+    `parts` are the field types, if `declared` is a class generated for one method.
     """
     decode = _model_decoder(declared) or _msgspec_decoder(declared, unpack_foreign)
     parts = parts or [declared]
@@ -346,9 +346,7 @@ def _msgspec_decoder(declared: Any, hook: Hook) -> Callable[[Buffer], Any]:
 
 
 def _model_decoder(declared: Any) -> Callable[[Buffer], Any] | None:
-    """For a model that is the whole message: call its validator directly, which is faster than through msgspec's
-    hook.
-    """
+    """Return a decoder for a top-level model that calls its validator directly, bypassing msgspec's hook."""
     # msgspec reads dataclasses itself
     is_model = isinstance(declared, type) and not dataclasses.is_dataclass(declared)
     validate = validator_of(declared) if is_model else None

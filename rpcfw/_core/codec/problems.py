@@ -1,6 +1,6 @@
-"""Errors about invalid messages: they name the field by its path, the value found there, and what was expected.
+"""Builds errors for invalid messages, with the field's path, the actual value and the expected type.
 
-This code runs only after an error, so it may take its time. It decodes the message without a type and follows the path
+This code only runs after an error, so speed does not matter. It decodes the message without a type and follows the path
 from the library's error.
 """
 
@@ -23,17 +23,18 @@ _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]
 _MAX_SHOWN = 60
 _MAX_SEARCHED_BYTES = 1 << 20
 _ANY_KEY = "..."
-"""msgspec's errors have this in a path in place of a dict's key."""
+"""The placeholder that msgspec uses for a dict key in an error path."""
 
 Buffer = bytes | bytearray | memoryview
 
 
 class MessageError(ValueError):
-    """A message does not fit its declared type, or a value cannot be sent. The text names the field by its path, and
-    the value.
+    """Raised when a message does not match its declared type, or a value cannot be serialized.
+
+    The error message includes the field's path and its value.
 
     Attributes:
-        summary: the text without the value, for recipients who may not see it.
+        summary: The error message without the value, for recipients that must not see it.
     """
 
     def __init__(self, text: str, summary: str = "") -> None:
@@ -42,12 +43,12 @@ class MessageError(ValueError):
 
 
 class PlacedError(MessageError):
-    """An error about one part of a value, with the path to that part.
+    """An error in one part of a value, with the path to that part.
 
     Args:
-        problem: what is wrong.
-        found: the end of the sentence, with the value.
-        path: the path to the part, with ``.name`` or ``[3]`` for each step.
+        problem: A description of the problem.
+        found: A suffix for the message that shows the value.
+        path: The path to the part, made of steps such as ``.name`` and ``[3]``.
     """
 
     def __init__(self, problem: str, found: str = "", path: str = "") -> None:
@@ -56,7 +57,7 @@ class PlacedError(MessageError):
         self._parts = problem, found, path
 
     def within(self, step: str) -> PlacedError:
-        """The same error with a longer path, for the object around the value."""
+        """Return a copy of this error with `step` prepended to its path."""
         problem, found, path = self._parts
         return PlacedError(problem, found, step + path)
 
@@ -143,7 +144,7 @@ def _as_empty(value: Any) -> Any:
 
 
 def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
-    """The scalars in a value, with their paths."""
+    """Yield the scalars in a value, with their paths."""
     if depth > 100:
         yield path, value
     elif isinstance(value, dict):
@@ -164,9 +165,9 @@ def _parts(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
 
 
 def _path_of(message: str) -> str:
-    """The path at the end of msgspec's message.
+    """Extract the path from the end of a msgspec error message.
 
-    If a value was read in several stages, there are several paths, the innermost first.
+    A value that was decoded in several stages has several paths, innermost first.
     """
     match = _AT.match(message)
     pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
@@ -174,13 +175,14 @@ def _path_of(message: str) -> str:
 
 
 def _steps(path: str) -> list[tuple[str, str]]:
-    """The steps of a path, as pairs of a name and an index, one of which is empty."""
+    """Split a path into (name, index) pairs, in each of which one element is empty."""
     return _STEP.findall("." + path if path and not path.startswith("[") else path)
 
 
 def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[str, str]:
-    """Follow a path in a message. Returns the path with the keys of dicts, and the value there as in `: 'three'`. If it
-    cannot be followed, the path is returned unchanged.
+    """Follow a path in a message. Return the path with dict keys filled in, and a suffix such as `: 'three'`.
+
+    If the path cannot be followed, return it unchanged.
     """
     if len(data) > _MAX_SEARCHED_BYTES:
         return path, ""
@@ -197,9 +199,7 @@ def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[s
 
 
 def _culprit(entries: dict[Any, Any], message: Any, path: str, decode: Callable[[Buffer], Any]) -> Any:
-    """Find the key of the invalid entry in a dict by bisection, decoding the message with half of the entries each
-    time.
-    """
+    """Find the key of the invalid dict entry by bisection, decoding half of the entries each time."""
     suspects = list(entries.items())
     while True:
         half = suspects[: (len(suspects) + 1) // 2]

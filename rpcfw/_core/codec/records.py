@@ -1,5 +1,6 @@
-"""Choosing the types that the compiled core decodes: dataclasses and pydantic models of numbers, text, lists and other
-such classes.
+"""Selects the types that the compiled core can decode.
+
+These are dataclasses and pydantic models whose fields are scalars, lists or other such classes.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from rpcfw._core.codec.validators import unpack_foreign
 from rpcfw._core.speedups import choice
 
 _SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
-"""The same numbers as in `records.c`."""
+"""Bit flags for the scalar types. They must match `records.c`."""
 _MAX_FIELDS = 64
 _MAX_PLACES = 1000
 """Limits the size of a shape.
@@ -24,14 +25,14 @@ It contains a class once for each field of that type, so mutual references would
 
 
 class Shape(NamedTuple):
-    """What the core needs to know of a type.
+    """The description of a type that is passed to the compiled core.
 
     Attributes:
-        scalars: the sum of their numbers.
-        item: the shape of a list's items.
-        cls: a dataclass or model.
-        fields: the names of its fields, with their shapes.
-        state: what an instance of a model keeps beside its fields.
+        scalars: The bit flags of the allowed scalar types.
+        item: The shape of a list's items.
+        cls: The dataclass or model.
+        fields: The name and shape of each field.
+        state: The state that a model instance stores in addition to its fields.
     """
 
     scalars: int = 0
@@ -42,7 +43,7 @@ class Shape(NamedTuple):
 
 
 def quick_decoder(declared: Any, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """A faster decoder for the type if the compiled core supports it, else `decode` itself."""
+    """Return a faster decoder if the compiled core supports the type, and `decode` otherwise."""
     if choice.records is None:
         return decode
     try:
@@ -59,7 +60,7 @@ class _UnfitError(Exception):
 
 
 def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> Shape:
-    """Raises _UnfitError for all other types, including annotated ones, which may have constraints."""
+    """Return a type's shape. Raises _UnfitError if it is unsupported or annotated, since it may have constraints."""
     if next(places, None) is None:
         raise _UnfitError
     if declared is None:
@@ -92,14 +93,14 @@ def _union_of(parts: list[Shape]) -> Shape:
 
 
 def _is_simple(cls: Any) -> bool:
-    """Whether creating an instance does nothing but set its fields."""
+    """Return whether creating an instance only sets its fields."""
     fields = dataclasses.fields(cls)
     return (
         0 < len(fields) <= _MAX_FIELDS
         and all(field.init for field in fields)
         and cls.__new__ is object.__new__
         and not hasattr(cls, "__post_init__")
-        and not hasattr(cls, "__del__")  # it would see objects that are given up
+        and not hasattr(cls, "__del__")  # it would run for discarded objects
         and not inspect.isabstract(cls)
     )
 
@@ -107,7 +108,7 @@ def _is_simple(cls: Any) -> bool:
 # ------------------------------------------------------------------------------------------------ pydantic models
 
 _SAMPLES = {"none": None, "bool": True, "int": 0, "float": 0.0, "str": "", "bytes": b""}
-"""The scalars by their names in pydantic's schemas, each with a value."""
+"""A sample value for each scalar type, keyed by its name in pydantic's core schema."""
 _ANYWHERE = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
 _HARMLESS = {
     **dict.fromkeys((*_SAMPLES, "nullable"), _ANYWHERE),
@@ -123,14 +124,14 @@ _HARMLESS = {
     | {"title", "extra_fields_behavior", "from_attributes", "revalidate_instances", "validate_default"}
     | {"hide_input_in_errors", "serialize_by_alias", "validate_by_alias", "validate_by_name"},
 }
-"""What the parts of a schema may say without a difference for values that are exactly of the declared types."""
+"""The core schema keys that do not affect values that have exactly their declared types."""
 
 
 class _ModelReader:
-    """Reads the schemas by which pydantic validates models.
+    """Converts pydantic's core schemas to shapes.
 
-    The core decodes models whose validators only check types. All others, and what is not known here, are left to
-    pydantic.
+    The compiled core decodes models whose validators only check types. Other models, and unrecognized schemas, are left
+    to pydantic.
     """
 
     def __init__(self, places: Iterator[int]) -> None:
@@ -138,7 +139,7 @@ class _ModelReader:
         self._definitions: dict[str, Any] = {}
 
     def shape_of(self, model: Any) -> Shape:
-        """Raises _UnfitError."""
+        """Return the shape of a model. Raises _UnfitError if it is unsupported."""
         from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
         try:
@@ -147,7 +148,7 @@ class _ModelReader:
             raise _UnfitError from error
 
     def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
-        """`within` are the definitions around the schema."""
+        """Return the shape of a schema. `within` lists the enclosing definitions."""
         kind = _checked(schema)["type"]
         if next(self._places, None) is None:
             raise _UnfitError
@@ -184,7 +185,7 @@ class _ModelReader:
             or config.get("extra_fields_behavior") == "allow"
             or cls.__new__ is not object.__new__
             or hasattr(cls, "__del__")
-            or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin is told of validations
+            or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin observes validation
             or not 0 < len(fields) <= _MAX_FIELDS
             or not attributes.isdisjoint(fields)  # they may be descriptors
         ):
@@ -196,14 +197,14 @@ class _ModelReader:
 
 
 def _checked(schema: Any) -> Any:
-    """The schema, if all that it says is harmless. Raises _UnfitError."""
+    """Return the schema if all of its keys are in `_HARMLESS`, and raise _UnfitError otherwise."""
     if not schema.keys() <= _HARMLESS.get(schema.get("type"), frozenset()):
         raise _UnfitError
     return schema
 
 
 def _sample_of(shape: Shape) -> Any:
-    """A message of this shape."""
+    """Return a sample message of the given shape."""
     if shape.fields:
         return {name: _sample_of(part) for name, part in shape.fields}
     if shape.item:

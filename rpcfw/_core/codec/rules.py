@@ -1,8 +1,7 @@
-"""Checking the constraints and validators in `Annotated` that msgspec does not support: those of annotated_types and
-pydantic.
+"""Enforces the `Annotated` constraints and validators that msgspec ignores: those of annotated_types and pydantic.
 
-Within pydantic models, pydantic checks them. Elsewhere nothing would, so decoded values are passed to pydantic, but
-only where their type has such rules.
+Inside a model, pydantic enforces them itself. Elsewhere, this module passes decoded values to pydantic if their type
+has such rules.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 
 @remembered
 def rules_of(declared: Any) -> Check | None:
-    """The function that checks all rules in a type; None if there are none.
+    """Return a function that checks all rules in a type, or None if there are none.
 
     Raises TypeError if a rule cannot be checked.
     """
@@ -49,9 +48,9 @@ def rules_of(declared: Any) -> Check | None:
 
 
 def _classes_in(declared: Any, known: list[tuple[Any, Fields]]) -> Classes:
-    """The classes of objects in a value of a type, without those in the objects' fields.
+    """Return the classes that can occur in a value of a type, excluding those nested in their fields.
 
-    `known` collects all classes.
+    `known` accumulates all classes, including the nested ones.
     """
     found: dict[type, Fields] = {}
     for part in parts_of(declared, inside=("typed dict", "named tuple")):
@@ -91,7 +90,7 @@ def _leave_out_what_has_no_rules(known: list[tuple[Any, Fields]]) -> bool:
 
 
 def _visit(value: Any, classes: Classes) -> None:
-    """Check the objects in a value that was just decoded. They may be changed, as no other code has them yet."""
+    """Validate the objects in a newly decoded value. They can be modified because no other code has seen them yet."""
     if isinstance(value, list | tuple | set | frozenset):
         parts = [(f"[{place}]", part, classes) for place, part in enumerate(value)]
     elif isinstance(value, dict):
@@ -121,10 +120,9 @@ def _has_rules(declared: Any) -> bool:
 
 
 def _notes(declared: Any, around: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """The metadata of all Annotated in a type. The fields of a class are included only if pydantic reads the class
-    itself.
+    """Yield the `Annotated` metadata in a type, including that of TypedDict and NamedTuple fields.
 
-    `around` are the aliases and classes that contain the type.
+    `around` lists the enclosing aliases and classes.
     """
     if is_foreign(declared):  # pydantic has checked its rules when it read the value
         return
@@ -154,7 +152,7 @@ def _is_rule(note: Any) -> bool:
 
 
 class _Instance:
-    """Makes pydantic accept objects of a class without looking at them. Their fields are checked separately."""
+    """Makes pydantic accept instances of a class without validating their fields, which are checked separately."""
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -194,7 +192,7 @@ def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
 
 
 def _own_rules(declared: Any) -> Check | None:
-    """The check for the rules of a type itself, and of the items if it is a collection."""
+    """Return the check for a type's own rules, including those of its items if it is a collection."""
     if not _has_rules(declared):
         return None
     from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError

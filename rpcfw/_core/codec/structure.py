@@ -1,4 +1,4 @@
-"""Analysing declared types: removing wrappers such as Annotated, and listing the fields of message classes.
+"""Inspects declared types: strips wrappers such as Annotated, and lists the fields of message classes.
 
 Types are checked when a service is declared (see `interface`), so they are valid here.
 """
@@ -52,7 +52,7 @@ class Field:
 
 
 class AnyInstance(type):
-    """Makes every value an instance, for placeholder classes whose values are checked elsewhere."""
+    """A metaclass that makes `isinstance` always succeed, for placeholders whose values are validated elsewhere."""
 
     declared: Any
     """The type that the placeholder replaces."""
@@ -78,7 +78,7 @@ def bare(declared: Any) -> Any:
 
 
 def sort_of(cls: Any) -> Sort:
-    """The kind of a message class; empty for any other class."""
+    """Return the kind of a message class, or an empty string for any other class."""
     if not isinstance(cls, type):
         return ""
     if hasattr(cls, "__struct_fields__"):
@@ -109,7 +109,7 @@ def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
 
 @remembered
 def fields_of(declared: Any) -> tuple[Field, ...]:
-    """The fields of a message class, with its type variables replaced."""
+    """Return the fields of a message class, with its type variables substituted."""
     cls: Any = get_origin(declared) or declared
     if sort_of(cls) == "model":
         return tuple(Field(name, name, info.annotation) for name, info in cls.model_fields.items())
@@ -156,12 +156,12 @@ def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
 
 
 def is_union(declared: Any) -> bool:
-    """Whether a type is a union, as ``Union[...]`` or with ``|``."""
+    """Return whether a type is a union, written as ``Union[...]`` or with ``|``."""
     return get_origin(declared) in (Union, types.UnionType)
 
 
 def is_native(declared: Any) -> bool:
-    """Whether msgpack supports all values of a type: scalars, enums, collections and message classes."""
+    """Return whether a type consists only of scalars, enums, collections and message classes."""
     return all(map(_is_native, parts_of(declared)))
 
 

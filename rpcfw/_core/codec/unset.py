@@ -1,4 +1,4 @@
-"""Marking the fields of a model that are not in its `model_fields_set`.
+"""Marks the fields of a pydantic model that are not in its `model_fields_set`.
 
 Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
 otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.

@@ -1,4 +1,4 @@
-"""Decoding pydantic models: validates plain values by the rules of the model.
+"""Decodes pydantic models by passing the decoded built-in values to the model's validator.
 
 pydantic is imported only if a declared type needs it. A program that declares a model has imported pydantic itself, so
 checking `sys.modules` is enough.
@@ -31,7 +31,7 @@ Validate = Callable[[Any], Any]
 
 
 def unpack_foreign(declared: Any, value: Any) -> Any:
-    """msgspec's hook for types that it does not know. A model validates the plain value."""
+    """Decode a type that msgspec does not support, by passing the value to its pydantic validator."""
     if declared is object:
         return value
     if isinstance(declared, type) and issubclass(declared, Deeper):
@@ -43,7 +43,7 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
 
 
 def unpack_marked(declared: Any, value: Any) -> Any:
-    """msgspec's hook for a message in which the names of unset fields have a prefix."""
+    """Decode like `unpack_foreign`, for a message in which the names of unset fields have a prefix."""
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_marked)
     validate = _marked_validator_of(declared)
@@ -61,7 +61,7 @@ _encode = msgspec.msgpack.Encoder(enc_hook=pack_revealing).encode
 
 @functools.lru_cache(maxsize=4096)
 def validator_of(declared: Any) -> Validate | None:
-    """The function that makes a model from a plain value, by field names; None if the type is no model."""
+    """Return a function that builds a model from a dict keyed by field name, or None if the type is not a model."""
     validator = getattr(declared, "__pydantic_validator__", None)
     if validator is None:
         return None
@@ -73,7 +73,7 @@ def validator_of(declared: Any) -> Validate | None:
 
 
 def _by_name(validator: Any, schema: Any, *, also_as_json: bool = False, **options: Any) -> Validate:
-    """Make the function that validates a plain value whose keys are the names of fields."""
+    """Return a function that validates a value whose keys are field names rather than aliases."""
     rename = Aliases(schema) if needs_aliases(schema) else None
     if rename is None:
         options |= {"by_alias": False, "by_name": True}
@@ -91,13 +91,12 @@ def _core_schema(declared: Any) -> Any:
 
 
 def _is_strict(schema: Any) -> bool:
-    """Whether any part of a core schema has the strict mode."""
+    """Return whether any part of a core schema uses strict mode."""
     return any(part.get("strict") or part.get("config", {}).get("strict") for part in nested_schemas(schema))
 
 
 def _after_conversion(model: Any, validate: Validate) -> Validate:
-    """Convert values to the types that a strict model requires, such as a date, which msgpack sends as text. Then
-    validate them.
+    """Wrap a strict model's validator to convert values first, such as dates, which are sent as strings.
 
     A value that cannot be converted is passed on, so that pydantic reports the error.
     """
@@ -142,7 +141,7 @@ def _converter(declared: Any) -> Validate:
 
 
 def _also_as_json(validate_python: Validate, validate_json: Validate) -> Validate:
-    """Validate a plain value. If that is refused, validate it as JSON, where strict mode accepts text for a date."""
+    """Return a validator that falls back to JSON mode, in which strict models accept a string for a date."""
     from pydantic import ValidationError
 
     def validate(value: Any) -> Any:
@@ -166,10 +165,10 @@ def _holds_binary(value: Any) -> bool:
 
 
 def decodable(declared: Any) -> Any:
-    """The type to give to msgspec: the declared one, or a placeholder if pydantic has to read it. Raises TypeError.
+    """Return the type to pass to msgspec, which is a placeholder if pydantic must decode it. Raises TypeError.
 
-    msgspec cannot tell models in a union apart, but pydantic can. The placeholder class has a validator like a model,
-    so `unpack_foreign` treats it as one.
+    Only pydantic can distinguish the models in a union. The placeholder class has a validator, so `unpack_foreign`
+    treats it as a model.
     """
     if "pydantic" not in sys.modules or not _joins_models(declared):
         return declared
@@ -182,7 +181,7 @@ def decodable(declared: Any) -> Any:
 
 @remembered
 def _joins_models(declared: Any) -> bool:
-    """Whether a type contains a union with a model in it."""
+    """Return whether a type contains a union that includes a model."""
     return any(
         is_union(part)
         and len(set(get_args(part)) - {type(None)}) > 1

@@ -12,12 +12,12 @@ from rpcfw._core.hints.variables import bind, completed, substitute
 
 
 def is_alias(declared: Any) -> bool:
-    """Whether a type is a named alias, with or without arguments, of typing or of typing_extensions."""
+    """Return whether a type is a named alias from typing or typing_extensions, with or without arguments."""
     return type(get_origin(declared) or declared).__name__ == "TypeAliasType"
 
 
 def aliased(declared: Any) -> Any:
-    """The type that a named alias stands for. Raises UnresolvedAnnotation for an unknown name in it."""
+    """Return the value of a named alias. Raises UnresolvedAnnotation if it contains an unknown name."""
     alias = get_origin(declared) or declared
     bindings = bind(alias.__type_params__, get_args(declared))
     return completed(substitute(_value_of(alias), bindings))
@@ -32,7 +32,7 @@ def _value_of(alias: Any) -> Any:
 
 
 def _written(alias: Any, names: dict[str, Any]) -> Any:
-    """The unresolved value of an alias. Python evaluates a `type` statement now, with the names of its module alone."""
+    """Return an alias's unresolved value. A `type` statement is evaluated lazily, using only its module's globals."""
     while True:
         try:
             return alias.__value__

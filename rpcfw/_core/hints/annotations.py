@@ -1,7 +1,7 @@
 """Resolves the annotations of functions and classes to types.
 
-Unlike `typing.get_type_hints`, it sees the locals of a function, binds type variables, finds imports under `if
-TYPE_CHECKING:`, and says which annotation failed. Whether a type can be sent is decided in `interface`.
+Unlike `typing.get_type_hints`, this module sees function locals, binds type variables, finds imports under `if
+TYPE_CHECKING:`, and reports which annotation failed. `interface` decides whether a type can be serialized.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ NO_NAMES: Final[Namespace] = MappingProxyType({})
 
 
 def namespace_of(frame: FrameType | None) -> Namespace:
-    """The local names at the declaration of a class: those of the class bodies around it and of their function."""
+    """Return the local names visible at a class declaration, from the enclosing class bodies and function."""
     names: dict[str, Any] = {}
     while frame is not None and frame.f_locals is not frame.f_globals:
         names = {**frame.f_locals, **names}
@@ -34,7 +34,7 @@ def namespace_of(frame: FrameType | None) -> Namespace:
 
 
 def function_hints(function: Callable[..., Any], namespace: Namespace, bindings: Bindings) -> dict[str, Any]:
-    """The types of a function's parameters, and of its result under "return".
+    """Return the types of a function's parameters, with the result type under the key "return".
 
     Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
     """
@@ -48,10 +48,10 @@ def function_hints(function: Callable[..., Any], namespace: Namespace, bindings:
 def class_hints(
     cls: type, arguments: tuple[Any, ...] = (), namespace: Namespace = NO_NAMES
 ) -> dict[str, Any]:
-    """The types of a class's fields, inherited ones first, with the type variables bound to `arguments`.
+    """Return the types of a class's fields, inherited ones first, with type variables bound to `arguments`.
 
-    If others could not resolve the annotations, the class gets the resolved ones: codecs read them later, when the
-    locals of a function are gone.
+    If other libraries could not resolve the annotations, the resolved types are stored on the class. Codecs read them
+    later, when the enclosing function's locals no longer exist.
 
     Raises UnresolvedAnnotation for the first annotation that cannot be resolved.
     """
@@ -68,7 +68,7 @@ def class_hints(
 
 
 def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
-    """The types of the fields that a class itself defines, with unbound type variables."""
+    """Return the types of the fields that a class defines itself, leaving type variables unbound."""
     module = sys.modules.get(definer.__module__)
     scope = Scope(definer, {**definer.__dict__, **(module.__dict__ if module else {})}, namespace)
     found = dict(scope.resolve(written))
@@ -80,7 +80,7 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
 
 
 def _definitions(cls: type) -> Iterator[tuple[type, Mapping[str, Any]]]:
-    """The classes that define the fields of a class, each with its own annotations."""
+    """Yield each class that contributes fields to `cls`, with its own annotations."""
     if not is_typed_dict(cls):
         for definer in reversed(cls.__mro__):
             yield definer, annotations_of(definer)
@@ -103,7 +103,7 @@ _as_written: MutableMapping[type, Mapping[str, Any]] = weakref.WeakKeyDictionary
 
 
 def _keep(cls: type, resolved: Mapping[str, Any]) -> None:
-    """Replace annotations of a class by resolved ones."""
+    """Replace a class's annotations with resolved ones."""
     current = annotations_of(cls)
     _as_written.setdefault(cls, current)
     set_annotations(cls, {**current, **resolved})
@@ -118,4 +118,4 @@ ARRAYS: tuple[Any, ...] = (
 SETS: tuple[Any, ...] = (set, frozenset, collections.abc.Set, collections.abc.MutableSet)
 MAPS: tuple[Any, ...] = (dict, collections.abc.Mapping, collections.abc.MutableMapping)
 QUALIFIERS = frozenset({typing.Required, typing.NotRequired, getattr(typing, "ReadOnly", typing.Required)})
-"""What a TypedDict may write around the type of a field. ReadOnly came with Python 3.13."""
+"""The qualifiers that can wrap the type of a TypedDict field. ReadOnly was added in Python 3.13."""

@@ -16,7 +16,7 @@ from typing import Any
 
 
 def import_deferred(module: str, name: str) -> Any:
-    """The value of a name that a module only imports for type checkers.
+    """Import and return a name that a module imports only under `if TYPE_CHECKING:`.
 
     Raises:
         LookupError: the module has no such import.
@@ -32,13 +32,13 @@ def import_deferred(module: str, name: str) -> Any:
 
 
 def file_of(module: str) -> str:
-    """The file of a module, or its name if it has no file."""
+    """Return a module's file path, or its name if it has no file."""
     return getattr(sys.modules.get(module), "__file__", None) or module
 
 
 @functools.lru_cache(maxsize=1024)
 def _deferred_imports(module: ModuleType) -> Mapping[str, ast.stmt]:
-    """The import statements under `if TYPE_CHECKING:`, by the names they define."""
+    """Return the import statements under `if TYPE_CHECKING:`, keyed by the names that they define."""
     try:
         tree = ast.parse(inspect.getsource(module))
     except (OSError, TypeError, SyntaxError):

@@ -12,11 +12,11 @@ from rpcfw._core.hints.deferred import file_of, import_deferred
 from rpcfw._core.hints.variables import is_settled
 
 Namespace = Mapping[str, Any]
-"""The locals of the functions around a declaration, which its annotations may use."""
+"""The local variables of the functions that enclose a declaration, for use in its annotations."""
 
 
 class UnresolvedAnnotation(Exception):
-    """An annotation has an unknown name. The message says which one and how to fix it."""
+    """Raised when an annotation refers to an unknown name."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)
@@ -24,7 +24,7 @@ class UnresolvedAnnotation(Exception):
 
 
 class Scope:
-    """The names that the annotations of a declaration may use. Locals only count for declarations in a function."""
+    """The names available to a declaration's annotations. Locals are included only for declarations in a function."""
 
     def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
         self._module: str = declared.__module__
@@ -32,10 +32,10 @@ class Scope:
         variables = {variable.__name__: variable for variable in getattr(declared, "__type_params__", ())}
         self._names = {**names, **inside, **variables}
         self.is_wider = bool(inside)
-        """Whether it has names that are not in the module, so that other libraries do not find them."""
+        """Whether the scope includes names from outside the module, which other libraries cannot resolve."""
 
     def resolve(self, annotations: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-        """Resolve annotations; gives each name with its type. Raises UnresolvedAnnotation."""
+        """Resolve annotations and yield (name, type) pairs. Raises UnresolvedAnnotation."""
         for name, annotation in annotations.items():
             try:
                 yield name, self._evaluate(annotation)

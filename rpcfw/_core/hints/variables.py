@@ -18,7 +18,7 @@ Bindings = Mapping[Any, Any]
 
 
 def class_bindings(cls: type, arguments: tuple[Any, ...] = ()) -> dict[type, Bindings]:
-    """The bindings of the type variables of a class and of each of its generic bases."""
+    """Return the type variable bindings of a class and of each of its generic bases."""
     found: dict[type, Bindings] = {}
     pending: list[tuple[Any, tuple[Any, ...]]] = [(cls, arguments)]
     while pending:
@@ -46,10 +46,10 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
 
 
 def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
-    """Replace the unbound type variables in a type by their default, their constraints or their bound.
+    """Replace the unbound type variables in a type with their default, constraints or bound.
 
-    A generic class without arguments gets them. Variables that have none of these remain, and so do those in
-    `left_open`.
+    A bare generic class is parameterized in the same way. Variables that have none of the three, and those in
+    `left_open`, are left unchanged.
     """
     if isinstance(hint, TypeVar):
         return hint if hint in left_open else _meaning_of(hint)
@@ -65,7 +65,7 @@ def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
 
 
 def is_settled(hint: Any) -> bool:
-    """Whether a type certainly contains no forward reference, type variable or generic class without arguments."""
+    """Return True if a type definitely contains no forward reference, type variable or bare generic class."""
     if isinstance(hint, type) and not isinstance(hint, types.GenericAlias):
         return not _parameters_of(hint)
     return hint in (Any, Ellipsis) if get_origin(hint) is None else _is_settled(_ByIdentity(hint))
@@ -88,7 +88,7 @@ class _ByIdentity:
 
 @functools.lru_cache(maxsize=4096)
 def _is_settled(key: _ByIdentity) -> bool:
-    """Cached, as a large union may occur in many methods of an interface."""
+    """Implement `is_settled` with a cache, because a large union may occur in many methods."""
     return get_origin(key.hint) is not collections.abc.Callable and all(map(is_settled, parts_of(key.hint)))
 
 
@@ -98,7 +98,7 @@ def is_typed_dict(cls: Any) -> bool:
 
 
 def parts_of(hint: Any) -> tuple[Any, ...]:
-    """The types in the brackets of a type, without the metadata of Annotated."""
+    """Return a type's arguments, without the metadata of Annotated."""
     origin = get_origin(hint)
     if origin is Annotated:
         return (hint.__origin__,)
@@ -106,7 +106,7 @@ def parts_of(hint: Any) -> tuple[Any, ...]:
 
 
 def rebuilt(hint: Any, parts: tuple[Any, ...]) -> Any:
-    """The same type with other parts: `list[int]` and `(str,)` give `list[str]`."""
+    """Return the same type with different arguments. For example, `list[int]` and `(str,)` produce `list[str]`."""
     if parts == parts_of(hint):
         return hint
     origin: Any = get_origin(hint)
@@ -118,7 +118,7 @@ def rebuilt(hint: Any, parts: tuple[Any, ...]) -> Any:
 
 
 def _with_all_arguments(hint: Any, cls: Any, given: tuple[Any, ...]) -> Any:
-    """A generic class with an argument for each of its variables; the unchanged hint if there is nothing to add."""
+    """Fill in the missing arguments of a generic class. Return the hint unchanged if none are missing."""
     parameters = _parameters_of(cls)
     if not parameters or hasattr(cls, "__pydantic_validator__"):  # pydantic binds the variables itself
         return hint
@@ -141,7 +141,7 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
 
 
 def _meaning_of(variable: Any) -> Any:
-    """What an unbound variable stands for; the variable itself if it has no default, constraints or bound."""
+    """Return an unbound variable's default, constraints or bound, or the variable itself if it has none."""
     if getattr(variable, "has_default", bool)():
         found = variable.__default__
     elif getattr(variable, "__constraints__", ()):
@@ -157,6 +157,6 @@ def _meaning_of(variable: Any) -> Any:
 
 
 def _parameters_of(cls: Any) -> tuple[Any, ...]:
-    """The type variables of a class; empty for anything else."""
+    """Return the type variables of a class, or an empty tuple for anything else."""
     found = getattr(cls, "__parameters__", ())
     return found if isinstance(found, tuple) else ()  # the class of unions has a descriptor of this name

@@ -1,4 +1,4 @@
-"""Interfaces: a typed Python class read into the description from which everything else is made."""
+"""Builds service descriptions from typed Python classes. Stubs, skeletons and codecs are derived from them."""
 
 from rpcfw._core.interface.declare import (
     idempotent,

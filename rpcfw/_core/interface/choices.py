@@ -10,7 +10,7 @@ from rpcfw.errors import InterfaceError
 
 
 def describe_enum(cls: type[enum.Enum], where: str) -> Schema:
-    """The schema of an enum. Raises InterfaceError with a message that starts with `where`."""
+    """Return the schema of an enum. Raises InterfaceError with a message that starts with `where`."""
     values = [member.value for member in cls]
     if not values or not (all(type(v) is str for v in values) or all(type(v) is int for v in values)):
         raise InterfaceError(
@@ -22,7 +22,7 @@ def describe_enum(cls: type[enum.Enum], where: str) -> Schema:
 
 
 def describe_literal(values: tuple[Any, ...], where: str) -> list[Schema]:
-    """The schemas of a Literal: one for its values, and one for None. Raises InterfaceError."""
+    """Return the schemas of a Literal: one for its values, and one for None if present. Raises InterfaceError."""
     for value in values:
         if isinstance(value, enum.Enum | bytes):
             raise InterfaceError(

@@ -32,13 +32,13 @@ _BESIDE: Final[Mapping[str, tuple[str, ...]]] = {"gt": ("ge",), "ge": ("gt",), "
 
 
 def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:
-    """The constraints in the metadata of a type, by name, as plain data."""
+    """Return the constraints in a type's `Annotated` metadata, by name, as JSON-compatible values."""
     found: dict[str, Any] = {}
     for item in metadata:
         inner = getattr(item, "metadata", None)  # pydantic's FieldInfo has a list of metadata
         if isinstance(inner, list):
             found |= constraints_in(inner)
-        # its tz is None for a time without an offset
+        # `tz` is None for a naive time.
         elif isinstance(item, if_loaded("annotated_types", "Timezone")):
             found["tz"] = item.tz is not None
         elif not isinstance(item, type | re.Pattern):
@@ -68,7 +68,7 @@ def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any
 
 
 def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
-    """The difference between the constraints of two types that are otherwise the same."""
+    """Compare the constraints of two otherwise identical types. Return the difference, or None."""
     before, after = _comparable(old), _comparable(new)
     if before == after:
         return None
@@ -92,7 +92,7 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
 
 
 def _comparable(schema: Schema) -> dict[str, Any]:
-    """The constraints of a type. For an int, exclusive bounds are converted to inclusive ones."""
+    """Return the constraints of a type. For an int, exclusive bounds are converted to inclusive ones."""
     constraints = dict(schema.get("constraints", {}))
     if schema["kind"] == "int":
         for bound, inclusive, step in (("gt", "ge", 1), ("lt", "le", -1)):
@@ -102,7 +102,7 @@ def _comparable(schema: Schema) -> dict[str, Any]:
 
 
 def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    """Whether values that satisfy `given` may violate one of `wanted`."""
+    """Return whether a value that satisfies `given` can violate a constraint in `wanted`."""
     return any(not _is_met(name, value, given) for name, value in wanted.items())
 
 

@@ -32,7 +32,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+_-]*")
 RESERVED = ("service", "with_options")
-"""Attributes that every stub has itself, so no remote method can have these names."""
+"""Attribute names that stubs use themselves, and that remote methods therefore cannot have."""
 _ANCESTORS: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
 
 
@@ -41,24 +41,30 @@ def service(cls: C, /) -> C: ...
 @overload
 def service(name: str | None = None, /, *, version: str = "1.0") -> Callable[[C], C]: ...
 def service(name: Any = None, /, *, version: str = "1.0") -> Any:
-    """Declare a class (a Protocol, an ABC or a concrete class) as a service: its public methods can be called remotely.
+    """Declare a class as a service, so that its public methods can be called remotely.
 
-        @rpcfw.service("shop.Orders", version="1.0")
-        class Orders(Protocol): ...
+    The class can be a Protocol, an ABC or a concrete class.
 
     Args:
-        name: the name on the wire: identifiers joined by dots. By default the name of the class.
-        version: of the interface. Callers can see it, but it is not compared.
+        name: The service name, as dot-separated identifiers. Defaults to the class name.
+        version: The version of the interface. It is visible to callers, but is not checked for compatibility.
 
     Raises:
-        InterfaceError: the class breaks a rule. The message says which one, where, and how to fix it.
+        InterfaceError: The class is not a valid service. The message explains the problem and how to fix it.
+
+    Example:
+        ```python
+        @rpcfw.service("shop.Orders", version="1.0")
+        class Orders(Protocol):
+            async def get(self, order_id: int) -> Order: ...
+        ```
     """
     if isinstance(name, type):
         return _declare(name, name.__name__, version, sys._getframe(1))
     if callable(name):
         raise InterfaceError(
-            f"@rpcfw.service stands above {getattr(name, '__qualname__', name)}, which is not a class; put it above a "
-            "class with this as a method"
+            f"@rpcfw.service was applied to {getattr(name, '__qualname__', name)}, which is not a class; apply it to a "
+            "class that has this method"
         )
 
     def declare(cls: C) -> C:
@@ -79,7 +85,7 @@ def method(
     offload: Offload | None = None,
     name: str | None = None,
 ) -> Callable[[F], F]: ...
-def method(  # noqa: PLR0913  # an option each
+def method(  # noqa: PLR0913  # one parameter per option
     function: Any = None,
     /,
     *,
@@ -90,21 +96,30 @@ def method(  # noqa: PLR0913  # an option each
     offload: Offload | None = None,
     name: str | None = None,
 ) -> Any:
-    """Set options of a remote method. Without options, the parentheses are optional.
+    """Set options for a remote method. You can omit the parentheses if you pass no options.
 
     Args:
-        function: the method, if the decorator is used without parentheses.
-        timeout_s: how many seconds a call may take, unless the caller sets another timeout; more than 0, at most
+        function: The method, if the decorator is used without parentheses.
+        timeout_s: The default timeout in seconds, which callers can override. Must be greater than 0 and at most
             42,949.
-        idempotent: calling twice has the same effect as calling once, so a failed call may be retried.
-        oneway: the caller gets no reply, and does not learn whether the call succeeded.
-        raises: errors that arrive at the caller as the same class; all others arrive as RpcError.
-        offload: where blocking code runs; by default, a plain ``def`` runs in a thread.
-        name: the method's name on the wire, if it differs from the one in Python.
+        idempotent: Whether calling the method twice has the same effect as calling it once, which makes failed calls
+            safe to retry.
+        oneway: If True, no reply is sent, so the caller does not know whether the call succeeded.
+        raises: The exception classes that the caller receives unchanged. All others are received as `RpcError`.
+        offload: Where to run blocking code. By default, a sync method runs in a thread.
+        name: The method's name on the wire, if it differs from the Python name.
+
+    Example:
+        ```python
+        @rpcfw.method(timeout_s=2, raises=[OutOfStock])
+        async def place(self, sku: str) -> Order: ...
+        ```
     """
     options = MethodOptions(timeout_s, idempotent, oneway, raises, offload, name)
     if isinstance(function, str):
-        raise InterfaceError(f"@rpcfw.method({function!r}): options go by name; write name={function!r}")
+        raise InterfaceError(
+            f"@rpcfw.method({function!r}): options are keyword-only; write name={function!r}"
+        )
 
     def attach_options(function: F) -> F:
         attach(function, options)
@@ -114,7 +129,7 @@ def method(  # noqa: PLR0913  # an option each
 
 
 def idempotent(function: F) -> F:
-    """Mark a method as idempotent: short for ``@rpcfw.method(idempotent=True)``."""
+    """Mark a method as safe to retry. This is short for ``@rpcfw.method(idempotent=True)``."""
     attach(function, MethodOptions(idempotent=True))
     return function
 
@@ -126,9 +141,10 @@ def local(function: F) -> F:
 
 
 def spec_of(thing: Any) -> ServiceSpec:
-    """Find the description of a service, given its class, a subclass, an instance of either, or the description itself.
+    """Return the `ServiceSpec` of a service class, a subclass or an instance. A `ServiceSpec` is returned unchanged.
 
-    Raises InterfaceError if no class is decorated.
+    Raises:
+        InterfaceError: Neither the class nor any of its bases is decorated with `@rpcfw.service`.
     """
     if isinstance(thing, ServiceSpec):
         return thing
@@ -142,7 +158,7 @@ def spec_of(thing: Any) -> ServiceSpec:
 
 
 def specs_of(thing: Any) -> list[ServiceSpec]:
-    """All services of a class or an instance: first the one that `spec_of` finds, then those of other base classes.
+    """Return all services of a class or instance, starting with the one that `spec_of` returns.
 
     An interface that another one extends is not listed separately.
     """
@@ -157,7 +173,7 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
 
 
 def names_of_extensions(interface: type) -> set[str]:
-    """The names of the services that extend an interface, and so inherit its methods."""
+    """Return the names of the services that extend an interface, and so inherit its methods."""
     names: set[str] = set()
     subclasses: list[type] = type.__subclasses__(interface)
     for cls in subclasses:
@@ -170,14 +186,14 @@ def names_of_extensions(interface: type) -> set[str]:
 def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
     if not isinstance(cls, type):
         raise InterfaceError(
-            f"@rpcfw.service stands above {cls!r}, which is not a class; put it above a class"
+            f"@rpcfw.service was applied to {cls!r}, which is not a class; apply it to a class"
         )
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise InterfaceError(
             f"{cls.__qualname__}: the service name {name!r} must be identifiers joined by dots, as in 'shop.Orders'"
         )
     if not isinstance(version, str) or not _VERSION.fullmatch(version):
-        raise InterfaceError(f"{cls.__qualname__}: version={version!r} must be a text such as '1.0'")
+        raise InterfaceError(f"{cls.__qualname__}: version={version!r} must be a string such as '1.0'")
     namespace = namespace_of(frame)
     describer = Describer(namespace)
     methods: dict[str, MethodSpec] = {}
@@ -186,13 +202,13 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         spec = read_method(name, declared)
         if declared.attribute in RESERVED:
             raise declared.fault(
-                f"every stub has an attribute {declared.attribute!r} itself; rename the method, and keep its "
+                f"the name {declared.attribute!r} is reserved by stubs; rename the method, and keep its "
                 f"name on the wire "
                 f"with @rpcfw.method(name={declared.attribute!r})"
             )
         if spec.name in methods:
             raise declared.fault(
-                f"the name {spec.name!r} is already that of {methods[spec.name].attribute}; give one another with name="
+                f"the name {spec.name!r} is already used by {methods[spec.name].attribute}; rename one with name="
             )
         _check_types(declared, spec, describer)
         methods[spec.name], schemas[spec.name] = spec, method_schema(spec, describer)
@@ -215,7 +231,7 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
 
 
 def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
-    """The public methods of a class and its bases, in the order in which their names were first declared."""
+    """Yield the public methods of a class and its bases, in the order in which they were first declared."""
     definers: dict[str, type] = {}
     for definer in reversed(cls.__mro__):
         if definer not in _ANCESTORS:

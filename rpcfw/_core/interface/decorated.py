@@ -1,4 +1,4 @@
-"""Finding the function behind decorators, partials and callable objects."""
+"""Finds the function behind decorators, partials and callable objects."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _BLOCKING = "__rpcfw_blocking__"
 
 
 def is_async(method: Any) -> bool:
-    """Whether a method is a coroutine function, also behind decorators that use `functools.wraps`.
+    """Return whether a method is a coroutine function, looking through decorators that use `functools.wraps`.
 
-    Such a decorator may be a plain ``def`` that returns a coroutine.
+    Such a decorator may be a sync function that returns a coroutine.
     """
     seen: set[int] = set()
     while id(method) not in seen:
@@ -30,9 +30,7 @@ def is_async(method: Any) -> bool:
 
 
 def function_of(method: Any) -> FunctionType | None:
-    """The function behind an object that binds to instances like a function, such as the result of
-    `functools.cache`.
-    """
+    """Return the function wrapped by a method-like descriptor, such as the result of `functools.cache`, or None."""
     binds = (
         callable(method) and not isinstance(method, type | staticmethod) and hasattr(type(method), "__get__")
     )
@@ -41,15 +39,12 @@ def function_of(method: Any) -> FunctionType | None:
 
 
 def mark_blocking(method: Any, function: Callable[..., Any], offload: Offload) -> None:
-    """Note that a coroutine function only runs a plain function elsewhere.
-
-    A server can then run that function directly.
-    """
+    """Record that a coroutine function only offloads a sync function, so that a server can run that one directly."""
     setattr(method, _BLOCKING, (method, function, offload))
 
 
 def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
-    """The plain function that `mark_blocking` has noted, bound like the method; None for any other method."""
+    """Return the sync function and offload mode recorded by `mark_blocking`, or None. The function is bound."""
     noted: tuple[Any, Any, Offload] | None = getattr(method, _BLOCKING, None)
     if noted is None:
         return None

@@ -1,4 +1,4 @@
-"""Default values: converting them to plain data for schemas, and checking that they fit their types."""
+"""Converts default values to JSON-compatible data for schemas, and checks them against their types."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ _SCALAR_CLASSES = (type(None), bool, int, float, str, bytes, *_AS_TEXT)
 
 
 class NotPlain(Exception):
-    """A value cannot be described as plain data that is the same in every process."""
+    """Raised when a value has no JSON-compatible form that is the same in every process."""
 
 
 def plain(value: Any) -> Any:
-    """Convert a default to plain data, the same in every process. Raises NotPlain if that is not possible."""
+    """Convert a default to JSON-compatible data that is the same in every process. Raises NotPlain otherwise."""
     if value is UNKNOWN:
         raise NotPlain
     if value is None or isinstance(value, bool):
@@ -65,7 +65,7 @@ def plain(value: Any) -> Any:
 
 
 def fits(value: Any, schema: Mapping[str, Any], definitions: Mapping[str, Mapping[str, Any]]) -> bool:
-    """False if a default clearly does not fit the declared type. In doubt it fits."""
+    """Return False if a default clearly does not match the declared type, and True otherwise."""
     if value is REQUIRED or value is UNKNOWN:
         return True
     kind = schema["kind"]

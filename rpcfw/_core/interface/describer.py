@@ -1,7 +1,7 @@
-"""Describing types: converts each declared type to its schema, and refuses types that cannot be serialized.
+"""Converts declared types to schemas, and rejects types that cannot be serialized.
 
-The fields of classes are found in `shape`, and union members are told apart in `unions`. No codec library is imported,
-but exactly those types are accepted that the codecs support.
+`shape` finds the fields of classes, and `unions` checks that union members are distinguishable. This module imports no
+codec library, but accepts exactly the types that the codecs support.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from rpcfw._core.interface.unions import settle
 from rpcfw.errors import InterfaceError
 
 _MOST_OPEN = 20
-"""How deeply a generic type may be nested in itself. With different arguments each time, it would never end."""
+"""The maximum depth to which a generic type can be nested in itself. This stops infinite expansion."""
 
 
 class Describer:
@@ -57,7 +57,7 @@ class Describer:
                 raise InterfaceError(f"{_at(path)}{problem}")
         for path, default, schema in self._defaults:
             if not kind_in_model(type(default)) and not fits(default, schema, self.definitions):
-                fix = "write `| None` after the type" if default is None else "change one of the two"
+                fix = "write `| None` after the type" if default is None else "change the default or the type"
                 raise InterfaceError(
                     f"{_at(path)}the default {default!r} does not fit the declared type; {fix}"
                 )
@@ -66,7 +66,7 @@ class Describer:
         return self.definitions
 
     def describe(self, declared: Any, path: str = "") -> Schema:
-        """The schema of one type. Do not modify it. Raises InterfaceError naming the unsuitable part by its path."""
+        """Return a type's schema, which must not be modified. Raises InterfaceError with the invalid part's path."""
         if self._expanding or self._around or self._in_model:
             return self._describe(declared, path)
         try:
@@ -110,11 +110,11 @@ class Describer:
         return self._class(target, arguments, declared, path)
 
     def expect_default(self, default: Any, schema: Schema) -> None:
-        """Have `finish` check that a default fits a type that was described before."""
+        """Schedule a check, run by `finish`, that a default matches its schema."""
         self._defaults.append(("", default, schema))
 
     def describe_error(self, error: type[Exception]) -> Schema:
-        """The schema of a declared error: its fields, or the arguments that it was raised with."""
+        """Return the schema of a declared error: its fields for a dataclass, or its `args` otherwise."""
         if dataclasses.is_dataclass(error):
             return self.describe(error)
         return {"kind": "array", "items": {"kind": "any"}}
@@ -145,7 +145,7 @@ class Describer:
     def _set(self, arguments: tuple[Any, ...], path: str) -> Schema:
         if arguments and getattr(get_origin(arguments[0]) or arguments[0], "__hash__", None) is None:
             raise InterfaceError(
-                f"{_at(path)}set[{label(arguments[0])}] cannot be made: {label(arguments[0])} is not hashable; "
+                f"{_at(path)}set[{label(arguments[0])}] is invalid: {label(arguments[0])} is not hashable; "
                 "use list, or make the class frozen"
             )
         return {"kind": "set", "items": self._part(arguments, 0, path)}
@@ -155,7 +155,7 @@ class Describer:
         keys, values = (self._inside(argument, inner) for argument in arguments or (Any, Any))
         if keys["kind"] not in KEYS:
             raise InterfaceError(
-                f"{_at(path)}{label(arguments[0])} cannot be the key of a dict, which is "
+                f"{_at(path)}{label(arguments[0])} cannot be the key of a dict: a key must be "
                 "a single value such as str or int; use a list of pairs"
             )
         return {"kind": "map", "keys": keys, "values": values}
@@ -187,10 +187,9 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Describe a type that stands for another one, such as an alias. It has no definition to which it could refer
-        back.
+        """Describe an alias or wrapper by expanding it, since it has no definition that could be referenced.
 
-        If it contains itself in a collection, its schema allows any value there. The codecs check those values too.
+        If it recurses inside a collection, the schema allows any value there. The codecs still validate those values.
         """
         if declared in self._around:
             return {"kind": "any"}
@@ -212,7 +211,7 @@ class Describer:
         self._open.append(origin)
         if self._open.count(origin) > _MOST_OPEN:
             raise InterfaceError(
-                f"{label(origin)} contains itself with other arguments each time, and so never ends; use the "
+                f"{label(origin)} contains itself with other arguments each time, so it expands infinitely; use the "
                 f"same arguments inside"
             )
 
@@ -257,10 +256,7 @@ class Describer:
         self._expanding, self._around, self._in_model = outside
 
     def _name(self, cls: type, arguments: tuple[Any, ...]) -> str:
-        """The qualified name of a class.
-
-        Further classes of the same name get a number, in the order of their appearance.
-        """
+        """Return the qualified name of a class. Further classes with the same name are numbered in order."""
         qualified = f"{cls.__module__}.{cls.__qualname__}"
         if arguments:
             qualified += f"[{', '.join(label(argument) for argument in arguments)}]"
@@ -275,7 +271,7 @@ class Describer:
 
 
 def describe_default(default: Any) -> Schema:
-    """Whether a field is required and, if not, its default where plain data can express that."""
+    """Return the schema entries that say whether a field is required, and its default if that is JSON-compatible."""
     if default is REQUIRED:
         return {"required": True}
     try:

@@ -1,10 +1,10 @@
-"""Fingerprints of methods: equal on both sides of a connection exactly if the wire format of the method is the same.
+"""Method fingerprints, which are equal on both peers if and only if the method's wire format is the same.
 
-What the wire does not show is left out: names of classes, the order of fields that are sent by name, docs, constraints,
-values of defaults, and options that concern one side only. But it does count which fields share a class.
+A fingerprint ignores anything that does not affect the wire format: class names, the order of named fields, docstrings,
+constraints, default values, and options that only affect one side. It does reflect which fields share a class.
 
-Fields that are sent by position have a second fingerprint, of their names. The wire does not show these either, but a
-changed name means that a value is understood differently.
+The names of positional fields have a second fingerprint. They are not sent either, but a changed name means that the
+value is interpreted differently.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from rpcfw._core.interface.kinds import Schema
 
 _MAX_FRAGMENTS: Final = 4
-"""Of one class. Most classes are always reached in the same order."""
+"""The maximum number of cached fragments per class. Most classes are always reached in the same order."""
 
 
 class _Seen(NamedTuple):
@@ -31,9 +31,7 @@ _Parts = list[str | _Seen]
 
 
 class Fingerprint(NamedTuple):
-    """16 hex digits for the wire format, and 16 for the names of fields that are sent by position (empty if there are
-    none).
-    """
+    """Hashes of the wire format and of any positional field names. Each is 16 hex digits, or empty if unused."""
 
     whole: str
     places: str
@@ -67,7 +65,7 @@ class Fingerprints:
         self._fragments: dict[str | int, list[_Fragment]] = {}
 
     def of(self, method: Schema) -> Fingerprint:
-        """The fingerprints of a method, given its schema."""
+        """Return the fingerprints of a method, given its schema."""
         seen: dict[str, int] = {}
         parameters = [
             # The name of the client's stream is not sent, only its items.
@@ -164,7 +162,7 @@ def _list(items: Iterable[_Parts]) -> _Parts:
 
 
 def _joined(parts: _Parts) -> _Parts:
-    """Join adjacent texts."""
+    """Merge adjacent strings."""
     joined: _Parts = []
     texts: list[str] = []
     for part in parts:

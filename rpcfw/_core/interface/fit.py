@@ -1,7 +1,7 @@
-"""Checking that a function can take the arguments of the method that it implements.
+"""Checks that an implementation's signature is compatible with the interface method.
 
-Servers pass arguments by position, in the order of the interface, or by name if the interface has them keyword-only. So
-an implementation may rename positional parameters, unless the names suggest another order.
+Servers pass arguments by position in the interface's order, except keyword-only arguments. An implementation can
+therefore rename positional parameters, unless the names suggest that it has reordered them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rpcfw._core.interface.spec import REQUIRED, MethodSpec
 
 
 def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
-    """Why a bound function cannot take the arguments of a method, and what to write instead; empty if it can."""
+    """Return why a bound function cannot accept a method's arguments, with a fix, or an empty string if it can."""
     if _has_same_names(function, method):
         return ""
     try:
@@ -43,7 +43,7 @@ def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
 
 
 def _has_same_names(function: Callable[..., Any], method: MethodSpec) -> bool:
-    """Whether it is a method as the interface writes it. Most are, and to see that takes no signature."""
+    """Return whether the parameter names match the interface exactly. This common case avoids building a signature."""
     written = getattr(function, "__func__", None)
     if type(function) is not MethodType or type(written) is not FunctionType:
         return False
@@ -56,7 +56,7 @@ def _has_same_names(function: Callable[..., Any], method: MethodSpec) -> bool:
 
 
 def _misplaced(signature: inspect.Signature, method: MethodSpec) -> str:
-    """The first argument that would be passed as another one. Raises TypeError if they cannot be passed at all."""
+    """Describe the first argument that would bind to the wrong parameter. Raises TypeError if binding fails."""
     names = [parameter.name for parameter in method.parameters]
     by_name = {parameter.name: parameter.name for parameter in method.parameters if parameter.keyword_only}
     bound = signature.bind(*names[: len(names) - len(by_name)], **by_name)
@@ -83,7 +83,7 @@ def _declared_signature(method: MethodSpec) -> inspect.Signature:
 
 
 def _names(signature: inspect.Signature) -> str:
-    """The parameters as in a method, without annotations."""
+    """Format a signature as a method's parameter list, without annotations."""
     plain = [parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values()]
     bare = str(signature.replace(parameters=plain, return_annotation=signature.empty))
     return f"(self, {bare[1:]}" if plain else "(self)"

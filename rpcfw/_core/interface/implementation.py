@@ -1,4 +1,4 @@
-"""What an implementation adds to its interface: markers, and where its methods run."""
+"""Reads the settings that an implementation adds to its interface: markers and offloading."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from rpcfw._core.interface.spec import MethodSpec, Offload, ServiceSpec
 
 
 def offload_of(method: MethodSpec, implementation: Any) -> Offload:
-    """Where a method of an implementation runs. Its own ``@method(offload=...)`` counts first, then the interface's.
+    """Return where a method runs. The implementation's ``@method(offload=...)`` overrides the interface's.
 
-    If neither is set, a plain ``def`` that returns no stream runs in a thread, as it may block.
+    If neither is set, a sync method that does not return a stream runs in a thread, because it may block.
     """
     function = _written(implementation, method.attribute)
     blocking = blocking_of(function)
@@ -32,7 +32,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
 
 
 def _written(implementation: Any, attribute: str) -> Any:
-    """A method as it is stored in the class, or in the object if that has one of its own.
+    """Return a method as it is stored on the class, or on the instance if the instance overrides it.
 
     The class is checked first, because reading an object's `__dict__` makes attribute access slower from then on.
     """
@@ -43,7 +43,7 @@ def _written(implementation: Any, attribute: str) -> Any:
 
 
 def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
-    """The description of a service with the markers that the implementing class adds.
+    """Return the service's spec with the markers that the implementing class adds.
 
     Raises InterfaceError if a marker would be lost.
     """
@@ -76,11 +76,11 @@ def _implemented(spec: ServiceSpec, implementation: type) -> ServiceSpec:
 
 
 _remembered = functools.lru_cache(maxsize=1024)(_implemented)
-"""Servers of one class share their methods' specs, and with these their codecs."""
+"""Cached, so that servers of the same class share method specs and therefore codecs."""
 
 
 def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
-    """The markers of a method. Those that the interface declared stay if its function has been replaced since."""
+    """Return a method's markers. The interface's markers are kept even if its function has since been replaced."""
     is_replaced = markers_of(method.attribute, spec.interface) != method.markers
     replaced = method.markers if is_replaced else ()
     return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)

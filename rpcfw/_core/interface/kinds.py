@@ -1,4 +1,4 @@
-"""The types of schemas, and the kind that each built-in type has in a schema.
+"""Type aliases for schemas, and the schema kind of each built-in type.
 
 Types that contain others are described in `describer`, enums and Literals in `choices`.
 """
@@ -49,7 +49,7 @@ KEYS = (
 
 
 def scalar_kind(declared: Any) -> str | None:
-    """The kind of a built-in scalar type; None for any other type."""
+    """Return the kind of a built-in scalar type, or None for any other type."""
     try:
         return _SCALARS.get(declared)
     except TypeError:  # not hashable, because of the metadata in an Annotated
@@ -57,7 +57,7 @@ def scalar_kind(declared: Any) -> str | None:
 
 
 def without_annotations(declared: Any) -> tuple[Any, list[Any]]:
-    """Remove Annotated and NewType from a type. Returns the rest and the metadata, the outermost last."""
+    """Strip Annotated and NewType from a type. Return the bare type and the metadata, outermost last."""
     metadata: list[Any] = []
     while True:
         if get_origin(declared) is Annotated:
@@ -70,6 +70,6 @@ def without_annotations(declared: Any) -> tuple[Any, list[Any]]:
 
 
 Schema = Mapping[str, Any]
-"""A schema consists of dict, list, str, int, float, bool and None. That of a type has a "kind"."""
+"""A schema made of dict, list, str, int, float, bool and None. The schema of a type has a "kind" key."""
 Definitions = Mapping[str, Schema]
-"""The schemas of classes by name, to which others refer."""
+"""The schemas of classes, by the name that other schemas use to refer to them."""

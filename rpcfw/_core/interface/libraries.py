@@ -13,7 +13,7 @@ from rpcfw._core.interface.refusals import TEXT_LIKE
 
 
 def if_loaded(module: str, name: str) -> Any:
-    """What a module calls so. Where that is not imported, an empty tuple: nothing is it, or an instance of it."""
+    """Return a module attribute, or an empty tuple, which `isinstance` never matches, if the module is not imported."""
     return getattr(sys.modules.get(module), name, ())
 
 
@@ -41,7 +41,7 @@ _HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
 
 
 def kind_in_model(declared: type) -> str | None:
-    """The kind of value that a type is sent as within a model; None if it is no such type."""
+    """Return the kind that a type is sent as inside a pydantic model, or None if it needs no special handling."""
     if issubclass(declared, TEXT_LIKE):
         return "str"
     return kind_of_pydantic(declared)
@@ -54,6 +54,6 @@ def kind_of_pydantic(declared: type) -> str | None:
 
 
 def rules_in_model(declared: type) -> dict[str, Any]:
-    """The constraints that such a type implies."""
+    """Return the constraints that a pydantic type implies, such as `tz` for `AwareDatetime`."""
     has_offset = _HAS_OFFSET.get(declared.__name__)
     return {} if has_offset is None else {"tz": has_offset}

@@ -1,10 +1,10 @@
-"""Markers: data that a decorator attaches to a method, for code that wraps, routes or describes its calls.
+"""Markers, which are decorators that attach data to a method for middleware, routers and other tools.
 
-Login rules, transaction schemes and HTTP verbs are markers. This module attaches and collects them. Their meaning is
-defined by the code that reads them from a `MethodSpec`.
+Access rules, transaction schemes and HTTP verbs are all markers. This module attaches and collects them. The code that
+reads a marker from a `MethodSpec` defines its meaning.
 
-A marker is stored on the object that it decorates, and in the `_Record` of the class body that applies it. The record
-keeps the marker if a decorator or a mock hides that object.
+A marker is stored both on the decorated object and in the `_Record` of the enclosing class body. The record preserves
+the marker if another decorator or a mock hides the object.
 """
 
 from __future__ import annotations
@@ -30,25 +30,30 @@ T = TypeVar("T", bound=Callable[..., Any])
 
 @dataclass_transform(kw_only_default=False, frozen_default=True, field_specifiers=(dataclasses.field,))
 class Marker:
-    """Base class for decorators that attach data to a method. Declare fields, and use an instance as the decorator.
+    """Base class for decorators that attach data to a method.
 
+    Declare fields in a subclass, which becomes a dataclass, and use an instance as a decorator. If you apply it to a
+    class, below ``@rpcfw.service``, it marks every method that has no marker of the same type. Set the attributes below
+    as class keywords, as in ``class Tcc(rpcfw.Marker, schema_name="tcc")``.
+
+    Attributes:
+        schema_name: The marker's name in reflection and schema files, which requires JSON-compatible field values. A
+            marker without a name is not visible to other processes.
+        middleware: Example code for the middleware that the marker requires. If set, a server rejects a marked method
+            unless one of its middleware lists the marker's class in `handles`.
+
+    Example:
+        ```python
         class Tcc(rpcfw.Marker):
             confirm: str
 
+        @rpcfw.service
         class Orders(Protocol):
             @Tcc(confirm="confirm_order")
             async def place(self, sku: str) -> None: ...
 
         rpcfw.spec_of(Orders).methods["place"].marker(Tcc)  # Tcc(confirm='confirm_order')
-
-    A subclass becomes a dataclass. An instance above a class, but below ``@rpcfw.service``, marks all methods that have
-    no marker of the same kind themselves.
-
-    Args:
-        schema_name: the marker's name in reflection and in schema files, which allow plain values only. Without a name,
-            a marker is not visible to other processes.
-        middleware: example code for the middleware that the marker needs. A server refuses a marked method if no
-            middleware has the marker's class in its `handles`.
+        ```
     """
 
     schema_name: ClassVar[str] = ""
@@ -68,28 +73,26 @@ class Marker:
         """Mark a method, or all methods of a class. Raises InterfaceError if the object cannot be marked."""
         target: Any = marked
         if isinstance(target, type) and SERVICE_ATTRIBUTE in vars(target):
-            raise InterfaceError(
-                f"{self!r} stands above @rpcfw.service, which has read {target.__qualname__} by then; put it below"
-            )
+            raise InterfaceError(f"{self!r} must be placed below @rpcfw.service on {target.__qualname__}")
         if self.schema_name:
             self.described()
         try:
             setattr(target, _ATTRIBUTE, (self, *_own(target)))
         except (AttributeError, TypeError):
             raise InterfaceError(
-                f"{self!r} stands above {marked!r}; put it above a method or a class"
+                f"{self!r} cannot be applied to {marked!r}; apply it to a method or a class"
             ) from None
         if not isinstance(target, type) and (body := _class_body(sys._getframe(1))) is not None:
             body.setdefault(_RECORD, _Record()).applied.append((self, target))
         return marked
 
     def described(self) -> dict[str, Any]:
-        """The marker as plain data. Raises InterfaceError for a value that JSON does not support."""
+        """Return the marker as JSON-compatible data. Raises InterfaceError if a field cannot be converted."""
         try:
             values = json.loads(json.dumps(dataclasses.asdict(self)))  # type: ignore[call-overload]  # a dataclass
         except (TypeError, ValueError) as error:
             raise InterfaceError(
-                f"{self!r} is shown in schemas, which hold plain values only: {error}; "
+                f"{self!r} is included in schemas, so its fields must be JSON-serializable: {error}; "
                 "change the field, or declare the marker without schema_name="
             ) from None
         return {"name": self.schema_name, "values": values}
@@ -123,10 +126,10 @@ _records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
-    """The markers of a method, collected from these classes and their bases. Earlier classes take precedence.
+    """Collect a method's markers from the given classes and their bases. Earlier classes take precedence.
 
-    For each kind of marker, the ones on a method override those on a class, and those on a class override those on its
-    bases. One method may have several of a kind. `replaced` are those of a method that its class has no more.
+    For each marker type, markers on a method override those on a class, which override those on its bases. A method can
+    have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
     """
     lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
     of_methods = [_of_method(cls, attribute) for cls in lineage if attribute in vars(cls)]
@@ -134,12 +137,11 @@ def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()
 
 
 def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
-    """Raise InterfaceError if a method has a marker that no middleware of the server handles.
+    """Raise InterfaceError if a method has a marker that none of the server's middleware handles.
 
     Args:
-        methods: the `MethodSpec` of each.
-        middleware: of the server. Its attribute `handles` lists classes of markers; `handles_at` does so for one
-            method.
+        methods: The `MethodSpec` of each method.
+        middleware: The server's middleware. Each can list marker classes in `handles`, or per method with `handles_at`.
     """
     everywhere = tuple(kind for wrap in middleware for kind in getattr(wrap, "handles", ()))
     scoped = [wrap.handles_at for wrap in middleware if hasattr(wrap, "handles_at")]
@@ -154,16 +156,16 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
 
 
 def check_assigned(implementation: Any, attribute: str, function: Any, markers: Sequence[Marker]) -> None:
-    """Raise InterfaceError if a method was assigned, and refers to a function whose marker would have no effect.
+    """Raise InterfaceError if a method defined by assignment wraps a function whose marker would be ignored.
 
-    In ``refund = cached(_refund)`` nothing tells whether a rule of `_refund` is meant for `refund`. Only markers that
-    need a middleware are checked.
+    In ``refund = cached(_refund)``, it is unclear whether an access rule on `_refund` should apply to `refund`. Only
+    markers that require middleware are checked.
 
     Args:
-        implementation: the object that is served.
-        attribute: the method's name.
-        function: the method, as its class or the object has it.
-        markers: those that the method has.
+        implementation: The object being served.
+        attribute: The method name.
+        function: The method, as stored on the class or the instance.
+        markers: The markers that apply to the method.
     """
     cls = type(implementation)
     written = {each: vars(each)[attribute] for each in cls.__mro__ if attribute in vars(each)}
@@ -176,29 +178,29 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         ]
         if (
             type(each) is MethodType and each.__self__ is not implementation
-        ):  # its own class may have the rule
+        ):  # the marker may be on the other object's class
             found += markers_of(getattr(each, "__name__", ""), type(each.__self__))
         for marker in found:
             if marker.middleware and marker not in markers:
                 raise InterfaceError(
-                    f"{cls.__qualname__}.{attribute} is made from a function with {marker!r}, which does not apply to "
+                    f"{cls.__qualname__}.{attribute} wraps a function with {marker!r}, which does not apply to "
                     f"the method; write it as `def {attribute}` in the class, with {marker!r} above it"
                 )
 
 
 def is_marked(cls: type, attribute: str) -> bool:
-    """Whether an attribute of this class has a marker, itself or below its decorators."""
+    """Return whether a class attribute, or a function that it wraps, has a marker."""
     return bool(_of_method(cls, attribute))
 
 
 def schema_of_markers(markers: Sequence[Marker]) -> dict[str, Any]:
-    """The entry for markers in a method's schema; empty if none has a `schema_name`."""
+    """Return the markers entry of a method's schema, or an empty dict if no marker has a `schema_name`."""
     shown = [marker.described() for marker in markers if marker.schema_name]
     return {"markers": shown} if shown else {}
 
 
 def _own(marked: Any) -> tuple[Marker, ...]:
-    """The markers of a function or class itself, also behind decorators that use `functools.wraps`."""
+    """Return the markers set directly on a function or class, including those copied by `functools.wraps`."""
     holder = vars(marked) if isinstance(marked, type) else getattr(marked, "__dict__", {})
     found: tuple[Marker, ...] = holder.get(_ATTRIBUTE, ())
     return found

@@ -1,6 +1,6 @@
-"""Writing schemas of types as Python: `dict[str, Order | None]`.
+"""Formats type schemas as Python annotations, such as `dict[str, Order | None]`.
 
-Used in messages about types that only exist as a schema.
+This is used in messages about types that exist only as a schema.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from rpcfw._core.interface.kinds import Schema
 
 
 def spell(schema: Schema, definitions: Mapping[str, Schema], *, constraints: bool = False) -> str:
-    """Write a type as in source code; with `constraints`, as ``Annotated[int, Meta(ge=1)]`` if it has any."""
+    """Format a type as source code. With `constraints`, include them as in ``Annotated[int, Meta(ge=1)]``."""
     spelled = _spell(schema, lambda part: spell(part, definitions, constraints=constraints), definitions)
     if constraints and schema.get("constraints"):
         rules = ", ".join(f"{name}={value!r}" for name, value in schema["constraints"].items())

@@ -32,13 +32,13 @@ NO_OPTIONS = MethodOptions()
 
 
 def options_of(function: Any) -> MethodOptions | None:
-    """The options attached to a function; None if there are none."""
+    """Return the options attached to a function, or None."""
     found = getattr(function, _ATTRIBUTE, None)
     return found if isinstance(found, MethodOptions) else None
 
 
 def attach(function: Any, options: MethodOptions) -> None:
-    """Add options to a function. Raises InterfaceError if one of them was set before to another value."""
+    """Add options to a function. Raises InterfaceError if an option is already set to a different value."""
     merged: dict[str, Any] = {}
     present = options_of(function) or NO_OPTIONS
     for field in dataclasses.fields(MethodOptions):

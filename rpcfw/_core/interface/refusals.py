@@ -1,4 +1,4 @@
-"""Names and advice for errors about types that cannot be serialized.
+"""Type names and suggested fixes for errors about types that cannot be serialized.
 
 Which types can be serialized is decided in `describer`.
 """
@@ -25,13 +25,13 @@ _SCALARS = (int, float, str, bytes, bytearray, decimal.Decimal, uuid.UUID)
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 TEXT_LIKE = (pathlib.PurePath, re.Pattern, fractions.Fraction, *_ADDRESSES)
-"""Classes whose objects can be converted to text and back."""
+"""Classes whose instances can be converted to and from strings."""
 _STREAMS = (collections.abc.AsyncIterable, collections.abc.AsyncIterator, collections.abc.AsyncGenerator)
 _LAZY = (collections.abc.Iterable, collections.abc.Iterator, collections.abc.Generator)
 
 
 def label(declared: Any) -> str:
-    """Write a type as in source code: `Page[Order]`, `list[int]`, `threading.Lock`."""
+    """Format a type as source code, such as `Page[Order]` or `list[int]`."""
     if declared is Ellipsis:
         return "..."
     if isinstance(declared, list):  # the parameters of a Callable
@@ -52,7 +52,7 @@ def label(declared: Any) -> str:
 
 
 def full_label(declared: Any) -> str:
-    """Write a type as `label` does, with its public module unless it is built in."""
+    """Format a type like `label`, prefixed with its public module unless it is a built-in."""
     module = str(getattr(declared, "__module__", "builtins"))
     if not isinstance(declared, type) or module == "builtins":
         return label(declared)
@@ -61,16 +61,16 @@ def full_label(declared: Any) -> str:
 
 
 def fix_for(declared: Any) -> str:
-    """Advice on what to use instead of a type that cannot be serialized."""
+    """Suggest an alternative to a type that cannot be serialized."""
     target: Any = get_origin(declared) or declared
     if isinstance(declared, typing.TypeVar):
-        return "it has no value yet; bind it where its class is used, as in Page[Order]"
+        return "the type variable is unbound; bind it where its class is used, as in Page[Order]"
     if declared is typing.Self:
-        return "write the class by its name"
+        return "use the name of the class"
     if not isinstance(target, type):
-        return "use a type that is data: a dataclass, str, int, list[...] and so on"
+        return "use a data type: a dataclass, str, int, list[...] and so on"
     if hasattr(target, "__rpcfw_service__"):
-        return "a service is called, not sent; send a name or an address instead"
+        return "a service cannot be passed as a value; send a name or an address instead"
     if target in _STREAMS:
         return "a stream must be a parameter or the result itself, not a part of it"
     if target in _LAZY:
@@ -88,7 +88,7 @@ def fix_for(declared: Any) -> str:
     if target is collections.abc.Callable:
         return "functions cannot be sent; send data, or declare a method for it"
     if issubclass(target, BaseException):
-        return "list it in raises=[...] where it is an error, or send its text as str"
+        return "list it in raises=[...] to raise it, or send its message as str"
     root = target.__module__.partition(".")[0]
     if root == "pydantic":
         return "use str or another plain type, and check its form with a validator"

@@ -1,7 +1,7 @@
-"""Schemas of services and methods: plain data that describes what is sent.
+"""Builds the schemas of services and methods, which describe their wire format.
 
-A schema can be written as JSON and is the same in every process. So it can be printed, stored, sent by reflection,
-compared (see `compatibility`) and hashed (see `fingerprint`). Single types are described in `describer`.
+A schema is JSON-compatible and identical in every process, so it can be printed, stored, sent by reflection, compared
+(see `compatibility`) and hashed (see `fingerprint`). `describer` handles individual types.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
 
 
 def schema_of(declared: Any, namespace: Namespace | None = None) -> Schema:
-    """The schema of one type: ``{"type": ..., "definitions": {...}}``. Raises InterfaceError."""
+    """Return the schema of one type as ``{"type": ..., "definitions": {...}}``. Raises InterfaceError."""
     describer = Describer(namespace or {})
     described = describer.describe(declared)
     return {"type": described, "definitions": describer.finish()}
 
 
 def service_schema(spec: ServiceSpec) -> Schema:
-    """The schema of a service: its methods by name, and the definitions of all types that they use."""
+    """Return the schema of a service: its methods by name, and the definitions of all types that they use."""
     if spec.schema:
         return dict(spec.schema)
     describer = Describer({})
@@ -35,21 +35,19 @@ def service_schema(spec: ServiceSpec) -> Schema:
 def service_document(
     spec: ServiceSpec, methods: Mapping[str, Schema], definitions: Mapping[str, Schema]
 ) -> Schema:
-    """Combine the schemas of methods into that of their service."""
+    """Combine method schemas into a service schema."""
     return {
         "service": spec.name,
         "version": spec.version,
         "doc": spec.doc,
         "methods": dict(methods),
         "definitions": dict(definitions),
-        "constrained": True,  # the schema contains constraints, which the first schemas did not
+        "constrained": True,  # early schemas did not include constraints
     }
 
 
 def method_schema(method: MethodSpec, describer: Describer) -> Schema:
-    """The schema of one method. The classes that it uses are collected in the describer, which the caller has to
-    finish.
-    """
+    """Return a method's schema. Its classes are collected in `describer`, so call `describer.finish()` afterwards."""
     parameters = []
     for parameter in method.parameters:
         described = describer.describe(parameter.type)
@@ -72,7 +70,7 @@ def method_schema(method: MethodSpec, describer: Describer) -> Schema:
 
 
 def described_method(method: MethodSpec) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """The schema of one method, and the definitions to which it refers."""
+    """Return a method's schema and the definitions that it refers to."""
     if method.schema:
         return method.schema, method.definitions
     describer = Describer({})

@@ -1,8 +1,8 @@
-"""Schema files: written by `rpcfw describe --schema` and `rpcfw gen --schema`, and read by `rpcfw check`.
+"""Schema files, written by `rpcfw describe --schema` and `rpcfw gen --schema`, and read by `rpcfw check`.
 
-Files are kept over releases, so they contain the number of their format. Members that older versions did not write get
-a default here. Whatever only a newer version can have written is refused with a clear error. To add a member that older
-versions may ignore, add a default here; if they may not ignore it, increase the number.
+These files outlive releases, so they include a format version. Keys missing from older files get a default, and files
+that require a newer rpcfw are rejected. When you add a key, add a default for it here. If older versions cannot safely
+ignore the key, also increment `FORMAT`.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from rpcfw._core.interface.spec import CallKind
 from rpcfw._core.text.text_input import TextError, json_of, text_of
 
 FORMAT: Final = 1
-"""The format that is written. Files without a number have format 0."""
+"""The current format version. A file without a version has format 0."""
 _OF_A_SERVICE: Final = MappingProxyType({"version": "1.0", "doc": "", "definitions": MappingProxyType({})})
 _OF_A_METHOD: Final = MappingProxyType(
     {"doc": "", "raises": (), "timeout_s": None, "idempotent": False, "oneway": False}
 )
-"""The defaults for missing members."""
+"""Defaults for missing keys."""
 _CALLS: Final = frozenset(kind.value for kind in CallKind)
 
 
 class SchemaFileError(ValueError):
-    """A file contains no schemas, or none that this version can read. The message says why, and how to fix it."""
+    """Raised when a file contains no schemas that this version of rpcfw can read."""
 
 
 def document_of(schemas: Iterable[Schema]) -> Schema:
-    """The content of a schema file."""
+    """Return the contents of a schema file for the given schemas."""
     return {"format": FORMAT, "services": [*schemas]}
 
 
@@ -39,7 +39,7 @@ def read_schemas(data: bytes) -> list[Schema]:
     try:
         document = json_of(text_of(data))
     except TextError as error:
-        raise SchemaFileError(f"not JSON ({error}); write it by `rpcfw gen MODULE --schema`") from None
+        raise SchemaFileError(f"not JSON ({error}); generate it with `rpcfw gen MODULE --schema`") from None
     written = document.get("format", 0) if isinstance(document, dict) else 0
     if not isinstance(written, int) or written > FORMAT:
         raise SchemaFileError(
@@ -48,9 +48,11 @@ def read_schemas(data: bytes) -> list[Schema]:
         )
     found = document.get("services", [document]) if isinstance(document, dict) else document
     if not isinstance(found, list) or not all(map(_is_service, found)):
-        raise SchemaFileError("JSON, but no schema of services; write it by `rpcfw gen MODULE --schema`")
+        raise SchemaFileError(
+            "valid JSON, but not a service schema; generate it with `rpcfw gen MODULE --schema`"
+        )
     if not found:
-        raise SchemaFileError("it holds no service; write it by `rpcfw gen MODULE --schema`")
+        raise SchemaFileError("the file contains no services; generate it with `rpcfw gen MODULE --schema`")
     return sorted(map(_completed, found), key=lambda schema: str(schema["service"]))
 
 
@@ -67,7 +69,7 @@ def _is_service(found: Any) -> bool:
 
 
 def _completed(schema: Schema) -> Schema:
-    """Add defaults for missing members. Raises SchemaFileError for unknown types."""
+    """Add defaults for missing keys. Raises SchemaFileError for unknown types."""
     methods = {name: {"name": name, **_OF_A_METHOD, **method} for name, method in schema["methods"].items()}
     completed = {**_OF_A_SERVICE, **schema, "methods": methods}
     for name, method in methods.items():

@@ -20,7 +20,7 @@ from rpcfw._core.interface.spec import REQUIRED
 
 
 class UnfitMessage(Exception):
-    """A class cannot be used as a message. The message says why, and how to fix it."""
+    """Raised when a class cannot be used as a message."""
 
 
 class _Unknown(enum.Enum):
@@ -28,16 +28,16 @@ class _Unknown(enum.Enum):
 
 
 UNKNOWN: Final = _Unknown.UNKNOWN
-"""Stands for a default that a factory makes anew each time."""
+"""Represents a default that is produced by a factory and may differ each time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Field:
-    """One field, under its name on the wire.
+    """A field of a message class, identified by its wire name.
 
     Attributes:
-        default: the default value; `REQUIRED` if there is none, `UNKNOWN` if a factory makes it.
-        may_be_absent: whether a sender may omit the field.
+        default: The default value, `REQUIRED` if there is none, or `UNKNOWN` if it comes from a factory.
+        may_be_absent: Whether a sender may omit the field.
     """
 
     name: str
@@ -51,11 +51,11 @@ class Shape:
     """The structure of a message class.
 
     Attributes:
-        layout: "map" from names to values, or "array" of values in the order of the fields.
-        tag: name and value of the field that identifies the class in a union, if it has one.
-        closed: whether a receiver refuses unknown fields.
-        engine: the library that reads it. Unions depend on that: msgspec uses tags, pydantic uses Literal fields.
-        is_wrapper: whether its only field, "root", is sent in place of the object.
+        layout: "map" if the fields are sent by name, or "array" if they are sent by position.
+        tag: The name and value of the field that identifies the class in a union, if any.
+        closed: Whether a receiver rejects unknown fields.
+        engine: The library that decodes the class. In unions, msgspec uses tags and pydantic uses Literal fields.
+        is_wrapper: Whether the class's only field, "root", is sent in place of the object.
     """
 
     fields: tuple[Field, ...]
@@ -67,7 +67,7 @@ class Shape:
 
 
 def shape_of(cls: type, arguments: tuple[Any, ...], namespace: Namespace) -> Shape | None:
-    """The structure of a message class; None for any other class.
+    """Return the structure of a message class, or None for any other class.
 
     Raises:
         UnfitMessage: the class cannot be used as a message.
@@ -154,9 +154,7 @@ def _model(cls: Any) -> Shape:
 
 
 def _complete(cls: Any) -> None:
-    """Have pydantic complete a model with forward references, including names that are imported for type checkers
-    only.
-    """
+    """Resolve a pydantic model's forward references, including names imported under `TYPE_CHECKING`."""
     names: dict[str, Any] = {}
     modules = [cls.__module__]
     while not getattr(cls, "__pydantic_complete__", True):
@@ -199,7 +197,7 @@ _PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, b
 
 
 def _field(name: str, hint: Any, default: Any, may_be_absent: bool = False) -> Field:
-    """Make a field. ``Final`` is ignored, and msgspec's UNSET means that the field may be absent."""
+    """Create a field. ``Final`` is ignored, and msgspec's UNSET means that the field may be absent."""
     if get_origin(hint) is typing.Final:
         hint = get_args(hint)[0]
     if get_origin(hint) in (typing.Union, types.UnionType) and any(map(_is_unset, get_args(hint))):

@@ -1,7 +1,7 @@
-"""Reading one function of an interface into the description of a remote method.
+"""Builds a `MethodSpec` from a function in an interface.
 
-The kind of call follows from the annotations. All rules are checked here or in `describer`, so that a mistake is
-reported while the class is decorated. Errors name the class, method and parameter, and say how to fix it.
+The call kind is derived from the annotations. All validation happens here or in `describer`, so that errors are raised
+when the class is decorated. They name the class, method and parameter, and suggest a fix.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Declaration:
-    """A function as it was found in a class.
+    """A function declared in an interface class.
 
     Attributes:
-        owner: the name of the class, for errors.
-        abstract: whether a subclass implements the method.
-        namespace: names that its annotations may use besides those of its module.
-        bindings: the values of the type variables of its class.
+        owner: The class name, for error messages.
+        abstract: Whether the method is to be implemented by a subclass.
+        namespace: The names available to its annotations, in addition to the module's globals.
+        bindings: The values of the class's type variables.
     """
 
     owner: str
@@ -53,7 +53,7 @@ class Declaration:
     markers: tuple[Marker, ...] = ()
 
     def fault(self, message: str, parameter: str = "") -> InterfaceError:
-        """Make an error that names the method and parameter."""
+        """Return an error that names the method and parameter."""
         where = f"{self.owner}.{self.attribute}"
         return InterfaceError(
             f"{where}, parameter {parameter!r}: {message}" if parameter else f"{where}: {message}"
@@ -61,14 +61,14 @@ class Declaration:
 
 
 def read_method(service: str, declared: Declaration) -> MethodSpec:
-    """The description of a method, without its fingerprint. Raises InterfaceError if a rule is broken."""
+    """Return the spec of a method, without its fingerprint. Raises InterfaceError if the method is invalid."""
     options = declared.options
     hints = _hints(declared)
     parameters = tuple(_parameter(declared, parameter, hints) for parameter in _parameters(declared))
     streams = [parameter.name for parameter in parameters if parameter.is_stream]
     if len(streams) > 1:
         raise declared.fault(
-            f"the parameters {' and '.join(map(repr, streams))} both stream, but a call carries one stream in; "
+            f"the parameters {' and '.join(map(repr, streams))} are both streams, but a method can take only one; "
             "merge them into one stream of a union"
         )
     streams_out, result = _result(declared, hints)
@@ -93,9 +93,7 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
 
 
 def default_offload(function: Any, kind: CallKind) -> Offload:
-    """Where a handler runs by default: a plain ``def`` without a stream runs in a thread, everything else on the event
-    loop.
-    """
+    """Return where a handler runs by default: in a thread if it is sync and unary, and otherwise on the loop."""
     if kind is CallKind.UNARY and function is not None and not is_async(function):
         return "thread"
     return "none"
@@ -114,12 +112,12 @@ def _parameters(declared: Declaration) -> list[inspect.Parameter]:
     if is_wrapper and any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
         raise declared.fault(
             f"{declared.function.__qualname__} takes *args or **kwargs, which hide the method's parameters; "
-            "if a decorator makes it, put @functools.wraps(function) above it"
+            "if it is a decorator's wrapper, apply @functools.wraps(function) to it"
         )
     first = parameters[0] if parameters else None
     if first is None or first.kind not in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD):
         raise declared.fault(
-            "the parameter `self` is missing; add it, or put @rpcfw.local above what is not remote"
+            "the parameter `self` is missing; add it, or use @rpcfw.local if the method is not remote"
         )
     return parameters[1:]
 
@@ -134,8 +132,8 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
         )
     if name not in hints:
         raise declared.fault(
-            "the annotation is missing; write its type, as in `order_id: int`, or put @rpcfw.local above what is not "
-            "remote",
+            "the annotation is missing; write its type, as in `order_id: int`, or use @rpcfw.local if the method is "
+            "not remote",
             name,
         )
     hint = hints[name]
@@ -194,7 +192,7 @@ def _check_function(declared: Declaration, streams_out: bool, streams_in: list[s
         )
     if not streams_out and (inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function)):
         raise declared.fault(
-            "it has a yield, so it streams; write `async def` and annotate it `-> AsyncIterator[...]`"
+            "a method that contains `yield` returns a stream; write `async def` and annotate it `-> AsyncIterator[...]`"
         )
     if streams_in and not streams_out and not is_async(function):
         raise declared.fault(
@@ -267,8 +265,8 @@ def _raises(declared: Declaration) -> tuple[type[Exception], ...]:
             )
         if error in (Exception, ServiceError) or issubclass(error, RpcError | InterfaceError):
             raise declared.fault(
-                f"raises lists {error.__name__}, which says nothing that a caller could handle; "
-                "list the classes of your own, undeclared errors arrive as RpcError"
+                f"raises lists {error.__name__}, which is too general; "
+                "list your own exception classes (undeclared errors are received as RpcError)"
             )
         if issubclass(error, StopIteration):
             raise declared.fault(
@@ -277,7 +275,7 @@ def _raises(declared: Declaration) -> tuple[type[Exception], ...]:
             )
         if inspect.isfunction(error.__init__) and not dataclasses.is_dataclass(error):
             raise declared.fault(
-                f"raises lists {error.__name__}, whose own __init__ cannot be called on the other side; "
+                f"raises lists {error.__name__}, whose custom __init__ cannot be called by the client; "
                 "make it a subclass of rpcfw.ServiceError with annotated fields"
             )
         if found.setdefault(error.__name__, error) is not error:

@@ -1,7 +1,7 @@
-"""The description of a service: names, kinds of calls, types and options.
+"""Immutable descriptions of services and methods: names, call kinds, types and options.
 
-It is immutable, and the common source for stubs, skeletons, codecs, reflection and the compatibility check. Annotations
-are read in `declare`.
+Stubs, skeletons, codecs, reflection and the compatibility check are all built from these specs. `declare` creates them
+from annotations.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ M = TypeVar("M", bound=Marker)
 
 
 class CallKind(enum.Enum):
-    """The four kinds of call, as gRPC names them."""
+    """The kind of a call: unary, server streaming, client streaming or bidirectional, as in gRPC."""
 
     UNARY = "unary"
     SERVER_STREAM = "server stream"
@@ -54,10 +54,14 @@ Offload = Literal["none", "thread", "process"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Parameter:
-    """One parameter of a method, in the order of the signature.
+    """A parameter of a remote method.
 
-    `type` is the resolved annotation. For the parameter that carries the client's stream, `is_stream` is true and
-    `type` is the type of one item. `keyword_only` matters for the signature only, not for the wire.
+    Attributes:
+        name: The parameter name.
+        type: The resolved annotation. For a stream, this is the type of one item.
+        default: The default value, or the sentinel `REQUIRED` if there is none.
+        is_stream: Whether the parameter is the client's stream.
+        keyword_only: Whether the parameter is keyword-only in Python. This does not affect the wire format.
     """
 
     name: str
@@ -69,19 +73,19 @@ class Parameter:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class MethodSpec:
-    """One remote method. If the reply is a stream, `result` is the type of one item.
+    """The description of a remote method.
 
     Attributes:
-        name: the method's name on the wire.
-        path: the same with the service's name: ``shop.Orders/place``.
-        attribute: the method's name in Python. It differs from `name` if that was set by ``name=``.
-        timeout_s: how many seconds a call may take, unless the caller sets another timeout; None for the client's
-            default.
-        raises: the declared errors, which arrive at the caller as the same class.
-        fingerprint: 16 hex digits for the wire format: names, types, which parameters have defaults, kind.
-        places: the same for the names of fields that are sent by position; empty if there are none.
-        schema: the method's part of the service's schema. It refers to `definitions`.
-        markers: data that decorators have attached, on a server also to the implementing method. See `marker`.
+        name: The method's name on the wire.
+        path: The service and method name, such as ``shop.Orders/place``.
+        attribute: The method's name in Python. It differs from `name` if that was set with ``name=``.
+        result: The return type. For a stream, this is the type of one item.
+        timeout_s: The timeout in seconds unless the caller sets one, or None to use the client's default.
+        raises: The declared errors, which the caller receives as the same classes.
+        fingerprint: A 16-digit hex hash of the wire format: names, types, call kind and which parameters have defaults.
+        places: A hash of the names of fields that are sent by position. Empty if there are none.
+        schema: The method's part of the service schema. It refers to `definitions`.
+        markers: The markers attached by decorators. On a server, this includes those of the implementation.
     """
 
     service: str
@@ -109,7 +113,7 @@ class MethodSpec:
             object.__setattr__(self, "attribute", self.name)
 
     def marker(self, kind: type[M]) -> M | None:
-        """The marker of a kind; None if the method has none, the topmost if it has several."""
+        """Return the method's marker of the given type, or None. If there are several, return the topmost one."""
         return next((marker for marker in self.markers if isinstance(marker, kind)), None)
 
     @property
@@ -120,9 +124,15 @@ class MethodSpec:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class ServiceSpec:
-    """One service: its name and version on the wire, and its methods by name in the order of their declaration.
+    """The description of a service, as returned by `spec_of`.
 
-    `schema` is its description as plain data, made when the service is declared; see `schema.service_schema`.
+    Attributes:
+        name: The service name on the wire.
+        version: The version of the interface.
+        methods: The methods by wire name, in declaration order.
+        interface: The class that declares the service.
+        doc: The docstring of that class.
+        schema: The description as JSON-compatible data, built when the service is declared.
     """
 
     name: str

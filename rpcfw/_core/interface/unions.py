@@ -1,4 +1,4 @@
-"""Checking that a receiver can tell the members of a union apart.
+"""Checks that a receiver can distinguish the members of a union.
 
 On the wire, a value only shows its msgpack family: nil, boolean, integer, float, text, array or map. Two members of one
 family need a tag. The rules are those of msgspec and, for pydantic models, those of a discriminator.
@@ -27,17 +27,17 @@ _PLURALS = {"text": "text", "array": "arrays", "map": "maps"}
 
 
 def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Mapping[str, str]) -> str:
-    """Check a union and sort its members, so that their order in the source does not matter.
+    """Validate a union and sort its members, so that their order in the source does not matter.
 
-    If members are recognised by the value of a field, the name of that field becomes the union's "discriminator".
+    If the members are distinguished by a field's value, that field becomes the union's "discriminator".
 
     Args:
-        union: its schema, which is changed.
-        definitions: the complete definitions to which members refer.
-        engines: the library that reads each of them, if that matters.
+        union: The union's schema, which is modified in place.
+        definitions: The complete definitions that the members refer to.
+        engines: The library that decodes each definition, if it matters.
 
     Returns:
-        The problem and how to fix it; empty if the members can be told apart.
+        A description of the problem and its fix, or an empty string if the union is valid.
     """
     members: list[Schema] = union["members"]
     by_family: dict[str, list[Schema]] = {}
@@ -58,7 +58,7 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
     ]
     if len({definitions[struct["name"]]["layout"] for struct in structs}) > 1:
         names = " and ".join(spell(struct, definitions) for struct in structs)
-        return f"{names} are Structs of which some are array_like; make all of them so, or none"
+        return f"{names} are Structs, but only some are array_like; set array_like on all or none"
     members.sort(key=lambda member: member_key(member, union.get("discriminator"), definitions))
     return ""
 
@@ -66,9 +66,7 @@ def settle(union: dict[str, Any], definitions: Mapping[str, Schema], engines: Ma
 def member_key(
     member: Schema, discriminator: str | None, definitions: Mapping[str, Schema]
 ) -> tuple[int, str]:
-    """The key by which a receiver recognises a member: its family, and the value of the discriminator if there is
-    one.
-    """
+    """Return the key that identifies a union member: its msgpack family and any discriminator value."""
     family = _FAMILIES.index(_families(member, definitions)[0])
     if discriminator is None or member["kind"] != "ref":
         return family, ""
@@ -88,7 +86,7 @@ def _families(member: Schema, definitions: Mapping[str, Schema]) -> list[str]:
 def _discriminator(
     rivals: list[Schema], definitions: Mapping[str, Schema], engines: Mapping[str, str]
 ) -> str | None:
-    """The field whose value distinguishes all of these members; None if there is none."""
+    """Return the field whose value distinguishes all of these members, or None."""
     if not all(rival["kind"] == "ref" for rival in rivals):
         return None
     classes = [definitions[rival["name"]] for rival in rivals]
@@ -106,7 +104,7 @@ def _discriminator(
 
 
 def _values_of(cls: Schema, name: str) -> list[Any]:
-    """The values that a field of a class can have, if they are limited."""
+    """Return the possible values of a tag or enum field, or an empty list for any other field."""
     if "tag" in cls and cls["tag"]["field"] == name:
         return [cls["tag"]["value"]]
     for field in cls["fields"]:

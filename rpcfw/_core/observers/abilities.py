@@ -1,4 +1,4 @@
-"""Which fast path an observer supports: counting calls, skipping them, or neither."""
+"""Detects which fast paths an observer supports: counting calls, skipping them, or neither."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _SKIPPED = object()
 
 
 def skips(observer: Observer) -> bool:
-    """Whether an observer may skip calls."""
+    """Return whether an observer overrides `skip`."""
     return type(observer).skip is not Observer.skip
 
 
 def counts(observer: Observer) -> bool:
-    """Whether an observer counts calls, at least of some methods."""
+    """Return whether an observer overrides `counter`."""
     return type(observer).counter is not Observer.counter
 
 
@@ -32,14 +32,14 @@ def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
 
 
 class SkippingObserver(Observer):
-    """Wraps an observer, and tells it only of the calls that it does not skip."""
+    """Wraps an observer and forwards only the calls that it does not skip."""
 
     def __init__(self, observer: Observer) -> None:
         self.sides = observer.sides
         self._observer = observer
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call begins."""
+        """Forward the start of a call, unless the observer skips it."""
         given = self._observer.skip(seen.call)
         if given is None:
             return self._observer.begin(seen)
@@ -47,22 +47,22 @@ class SkippingObserver(Observer):
         return _SKIPPED
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """It has ended."""
+        """Forward the end of a call, unless it was skipped."""
         if token is not _SKIPPED:
             self._observer.end(seen, token)
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """A server refused a request."""
+        """Forward a rejected request."""
         self._observer.refuse(refused)
 
 
 def with_skipping(observers: Sequence[Observer]) -> list[Observer]:
-    """The observers, with those that may skip calls wrapped in `SkippingObserver`."""
+    """Return the observers, wrapping those that can skip calls in `SkippingObserver`."""
     return [SkippingObserver(observer) if skips(observer) else observer for observer in observers]
 
 
 def counter_of(observer: Observer | None, method: MethodSpec, observers: Observers) -> CallCounter | None:
-    """An observer's counter for a method; None if it has none, or raises, which is logged."""
+    """Return an observer's counter for a method, or None if it has none. Exceptions are logged and yield None."""
     try:
         return observer.counter(method) if observer is not None else None
     except Exception as problem:

@@ -1,6 +1,6 @@
-"""A client's observers as handlers in its stack: one at the top for calls, one below the middleware for attempts.
+"""Adds observers to a client's handler stack: at the top for calls, and below the middleware for attempts.
 
-Which handlers these are depends on whether the observers count, skip, or want to see every call.
+The handlers used depend on whether the observers count calls, skip calls, or need to see every call.
 """
 
 from __future__ import annotations
@@ -24,60 +24,56 @@ from rpcfw._core.speedups.choice import calls
 from rpcfw.errors import RpcError
 
 _MAX_COUNTERS = 10_000
-"""A client calls declared methods, so this is a bound for the unforeseen only."""
+"""A safety limit on the number of cached counters. Clients normally call far fewer methods."""
 
 
 class ClientObservers:
-    """The observers of a client, built into its stack of handlers.
-
-    Args:
-        observers: all of them.
-    """
+    """Builds the handlers that notify a client's observers."""
 
     def __init__(self, observers: Sequence[Observer]) -> None:
-        wanting = [observer for observer in observers if {Side.CLIENT, Side.ATTEMPT} & set(observer.sides)]
+        subscribed = [observer for observer in observers if {Side.CLIENT, Side.ATTEMPT} & set(observer.sides)]
         self._counting = next(
-            (observer for observer in wanting if counts(observer) and Side.CLIENT in observer.sides), None
+            (observer for observer in subscribed if counts(observer) and Side.CLIENT in observer.sides), None
         )
-        self._told = [observer for observer in wanting if observer is not self._counting]
-        self._all_skip = bool(self._told) and all(map(skips, self._told))
+        self._observed = [observer for observer in subscribed if observer is not self._counting]
+        self._all_skip = bool(self._observed) and all(map(skips, self._observed))
         self._peer = ""
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
-        """The handler below all middleware, with what sees the attempts.
+        """Wrap the handler below all middleware so that observers see each attempt.
 
         Args:
-            handler: makes them.
-            peer: the address that all go to, if there is only one.
+            handler: The handler that makes the attempts.
+            peer: The server's address, if there is only one server.
         """
         self._peer = peer
         if not self._all_skip:
-            return observed_attempts(handler, with_skipping(self._told), peer)
-        told = observed_attempts(handler, self._told, peer)
-        return handler if told is handler else _Attempts(handler, told)
+            return observed_attempts(handler, with_skipping(self._observed), peer)
+        observed = observed_attempts(handler, self._observed, peer)
+        return handler if observed is handler else _Attempts(handler, observed)
 
     def around_calls(self, handler: Handler) -> Handler:
-        """The top of the stack, with what sees the calls."""
-        told = handler
+        """Wrap the top of the handler stack so that observers see each call."""
+        observed = handler
         if self._all_skip:
-            told = _unless_skipped(handler, observed_calls(handler, self._told), self._skip)
-        elif self._told:
-            told = observed_calls(handler, with_skipping(self._told))
+            observed = _unless_skipped(handler, observed_calls(handler, self._observed), self._skip)
+        elif self._observed:
+            observed = observed_calls(handler, with_skipping(self._observed))
         if self._counting is None:
-            return told
+            return observed
         counting = _Counting(
-            self._counting, observed_calls(handler, with_skipping([self._counting, *self._told]))
+            self._counting, observed_calls(handler, with_skipping([self._counting, *self._observed]))
         )
-        top = counting.around(told)
-        if calls is not None and type(told) is calls.Retrying:
-            top = calls.Choice(top, counting.unary, told)
+        top = counting.around(observed)
+        if calls is not None and type(observed) is calls.Retrying:
+            top = calls.Choice(top, counting.unary, observed)
         return top
 
     def _skip(self, call: Call) -> Call | None:
-        for observer in self._told:
+        for observer in self._observed:
             try:
                 given = observer.skip(call)
-            except Exception:  # which is logged when it is told of the call, and fails again
+            except Exception:  # logged later, when the observer is notified and fails again
                 return None
             if given is None:
                 return None
@@ -85,43 +81,43 @@ class ClientObservers:
         return call
 
 
-def _unless_skipped(passing: Handler, told: Handler, skip: Callable[[Call], Call | None]) -> Handler:
-    """A handler that makes a call by one of two others, without a coroutine of its own."""
+def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call], Call | None]) -> Handler:
+    """Return a handler that routes skipped calls around the observers, without adding a coroutine."""
 
     def choose(call: Call) -> Awaitable[Any]:
         try:
             given = skip(call)
-        except Exception:  # it is logged when the observer is told of the call, and fails again
+        except Exception:  # logged later, when the observer is notified and fails again
             given = None
-        return told(call) if given is None else passing(given)
+        return observed(call) if given is None else unobserved(given)
 
     return choose
 
 
 class _Attempts(RetryableHandler):
-    """The same for attempts: they are skipped with their call.
+    """Notifies observers of an attempt, unless its call was skipped.
 
     Attributes:
-        unobserved: makes those.
+        unobserved: The handler for the attempts of skipped calls.
     """
 
-    def __init__(self, passing: Handler, told: Handler) -> None:
-        self.unobserved = passing
-        self._passing = retryable(passing).attempt
-        assert isinstance(told, RetryableHandler)
-        self._told = told.attempt
+    def __init__(self, unobserved: Handler, observed: Handler) -> None:
+        self.unobserved = unobserved
+        self._unobserved = retryable(unobserved).attempt
+        assert isinstance(observed, RetryableHandler)
+        self._observed = observed.attempt
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
         """Make an attempt."""
-        return (self._passing if call.traffic is None else self._told)(call, recover)
+        return (self._unobserved if call.traffic is None else self._observed)(call, recover)
 
 
 class CountedCalls:
-    """The plain calls of one method of a client, for what makes and counts them.
+    """The counter for one method's unary calls on a client.
 
     Attributes:
-        counter: counts them,
-        clock: by this time.
+        counter: The observer's counter.
+        clock: The clock used to measure call durations.
     """
 
     __slots__ = ("_observer", "_observers", "clock", "counter")
@@ -133,7 +129,7 @@ class CountedCalls:
         self._observers = observers
 
     async def outcome_of(self, retry: Awaitable[Any], began: float) -> Any:
-        """Wait for the further attempts of a call that began at this time, and count their outcome."""
+        """Await the retries of a call that started at `began`, and count the outcome."""
         try:
             result = await retry
         except BaseException as error:
@@ -145,14 +141,14 @@ class CountedCalls:
         return result
 
     def succeeded(self, took_s: float) -> None:
-        """A call has a result, and took long."""
+        """Count a slow successful call."""
         try:
             self.counter.succeeded(took_s)
         except Exception as problem:
             self._observers.log(self._observer, problem)
 
     def failed(self, took_s: float, error: BaseException) -> None:
-        """A call has failed."""
+        """Count a failed call."""
         is_refused = isinstance(error, RpcError) and error.executed is False
         try:
             self.counter.failed(took_s, code_of(error), error, refused=is_refused)
@@ -161,28 +157,28 @@ class CountedCalls:
 
 
 class _Counting:
-    """Has an observer count the plain calls of a client.
+    """Counts a client's unary calls for one observer.
 
     Attributes:
-        unary: the counted methods without streams, whose calls the compiled core may make.
+        unary: The counted unary methods, whose calls the compiled core may make.
     """
 
-    def __init__(self, observer: Observer, told: Handler) -> None:
-        """`told` makes the calls that the observer wants to be told of."""
+    def __init__(self, observer: Observer, observed: Handler) -> None:
+        """`observed` handles the calls that need full `begin` and `end` notifications."""
         self._observer = observer
-        self._told = told
+        self._observed = observed
         self._observers = Observers((), Side.CLIENT)
-        self._known: dict[str, CountedCalls | None] = {}  # by path, as interfaces may have the same methods
+        self._known: dict[str, CountedCalls | None] = {}  # by path: interfaces can share methods
         self.unary: dict[MethodSpec, CountedCalls] = {}
 
     def around(self, handler: Handler) -> Handler:
-        """A handler that makes calls by another one, and counts them."""
-        known, find, told = self.unary.get, self._find, self._told
+        """Wrap a handler so that its calls are counted."""
+        known, find, observed = self.unary.get, self._find, self._observed
 
         async def count(call: Call) -> Any:
             counted = known(call.method) or find(call.method)
             if counted is None:
-                return await told(call)
+                return await observed(call)
             counter, clock = counted.counter, counted.clock
             began = clock()
             counter.begun += 1
@@ -199,7 +195,7 @@ class _Counting:
         return count
 
     def _find(self, method: MethodSpec) -> CountedCalls | None:
-        """What counts the calls of a method that is called for the first time, or has streams; None if nothing does."""
+        """Look up or create the counter for a method that is not in `unary`. Return None if it is not counted."""
         if method.path not in self._known:
             if len(self._known) >= _MAX_COUNTERS:
                 self._known.clear()

@@ -1,7 +1,7 @@
-"""Tells observers of calls, in a way that an observer's error never breaks a call.
+"""Notifies observers of calls. An exception in an observer never fails the call.
 
-On a client two handlers do that: the outermost one of the stack for whole calls, and one below all middleware for
-attempts. On a server the dispatcher does. The interface is in `observer`.
+A client uses two handlers for this: the outermost one for whole calls, and one below all middleware for attempts. On a
+server, the dispatcher notifies the observers. The interface is defined in `observer`.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from rpcfw.errors import Code, RpcError
 logger = get_logger("rpcfw")
 
 _LOGGED_EVERY_S = 60.0
-"""The errors of one observer are logged at most once in this number of seconds."""
+"""The minimum number of seconds between two logged errors from the same observer."""
 
 
 class Observers:
-    """The observers of one side of a client's or a server's calls.
+    """The observers of a client or server that subscribe to one `Side`.
 
     Attributes:
-        each: the observers that want to see that side.
-        clock: the loop's time, to the microsecond.
-        counts_items: an observer wants to be told of each item of a stream.
+        each: The subscribed observers.
+        clock: The loop's clock, with microsecond resolution.
+        counts_items: Whether any observer needs to be notified of individual stream items.
     """
 
     __slots__ = ("_logged", "clock", "counts_items", "each", "side")
@@ -50,7 +50,7 @@ class Observers:
         return bool(self.each)
 
     def refuse(self, path: str, peer: str, error: RpcError, *, known: bool) -> None:
-        """A request was refused before there was a call."""
+        """Notify the observers of a request that was rejected before a `Call` was created."""
         refused = RefusedRequest(path, peer, error.code, error.message, known)
         for observer in self.each:
             try:
@@ -59,11 +59,11 @@ class Observers:
                 self.log(observer, problem)
 
     def log(self, observer: Observer | None, error: Exception) -> None:
-        """An observer has raised this."""
+        """Log an exception raised by an observer, subject to rate limiting."""
         now = self.clock()
         if now - self._logged.get(observer, -_LOGGED_EVERY_S) >= _LOGGED_EVERY_S:
             self._logged[observer] = now
-            logger.error("the observer %s failed, and the call goes on", shown(observer), exc_info=error)
+            logger.error("the observer %s failed; the call is not affected", shown(observer), exc_info=error)
 
     def _find_clock(self) -> float:
         self.clock = exact_clock(asyncio.get_running_loop())
@@ -74,35 +74,35 @@ _NOBODY = Observers((), Side.SERVER)
 
 
 def check_observers(observers: Sequence[Observer]) -> None:
-    """Refuse what is not a sequence of observers. Raises TypeError."""
+    """Raise TypeError unless `observers` is a sequence of `Observer` instances."""
     check_objects(observers, "observers", "begin", "Metrics()")
     for index, observer in enumerate(observers):
         check_instance(observer, f"observers[{index}]", Observer, "a class that derives from rpcfw.Observer")
 
 
 def attached(observers: Sequence[Observer], owner: object) -> list[Observer]:
-    """What the observers make of themselves for a server or client. Raises TypeError when one makes nothing."""
+    """Attach the observers to a server or client and return the results. Raises TypeError if one is not an observer."""
     made = [observer.attach(owner) for observer in observers]
     for observer, own in zip(observers, made, strict=True):
         if not isinstance(own, Observer):
             name = type(observer).__name__
-            raise TypeError(f"{name}.attach() returned {own!r}: return the observer to tell, mostly `self`")
+            raise TypeError(f"{name}.attach() returned {own!r}: return an observer, usually `self`")
     return made
 
 
 class Observation(ObservedCall):
-    """A call together with those who look at it: the `Traffic` of the connection that serves it.
+    """A call and its observers. Implements `Traffic` for the connection that carries the call.
 
     Attributes:
-        observers: are told.
-        begun: those of them that know of it, each with its token; none before it begins, and after its end.
+        observers: The observers to notify.
+        begun: The observers whose `begin` has run, with their tokens. Empty before and after the call.
     """
 
     observers: Observers = _NOBODY
     begun: Sequence[tuple[Observer, Any]] = ()
 
     def begin(self, only: Sequence[Observer] = ()) -> None:
-        """Notify all observers, or `only` these, that the call begins, and of the items that arrived before."""
+        """Notify all observers, or those in `only`, of the start of the call and of any items already received."""
         observers = self.observers
         self.begun = begun = []
         for observer in only or observers.each:
@@ -111,13 +111,13 @@ class Observation(ObservedCall):
             except Exception as error:
                 observers.log(observer, error)
         if self.items_received and observers.counts_items:
-            self._tell_items(self.items_received, is_sent=False)
+            self._notify_items(self.items_received, is_sent=False)
 
     def replied(self) -> None:
         """Note that a large reply is queued. The call ends when the reply has been sent."""
 
     def end(self, error: BaseException | None = None) -> None:
-        """Tell that it has ended, once."""
+        """Notify the observers that the call has ended. Further calls have no effect."""
         if self.ended_at:
             return
         observers = self.observers
@@ -132,24 +132,24 @@ class Observation(ObservedCall):
                 observers.log(observer, problem)
 
     def fail(self, error: BaseException, code: Code, *, refused: bool) -> None:
-        """It has failed, and is about to end."""
+        """Record a failure. Call `end` afterwards."""
         self.error, self.code, self.refused = error, code, refused
         if not self.peer and isinstance(error, RpcError):
             self.peer = error.endpoint
 
-    # what the connection tells
+    # The `Traffic` interface, called by the connection.
 
     def request(self, peer: str, size: int) -> None:
-        """The arguments go to this address."""
+        """Record that the arguments were sent to `peer`."""
         self.peer, self.request_bytes = peer, size
 
     def reply(self, peer: str, size: int) -> None:
-        """This address has answered."""
+        """Record a reply from `peer`."""
         self.peer = peer
         self.reply_bytes += size
 
     def items(self, count: int, size: int, *, is_sent: bool) -> None:
-        """Items of a stream went out or came in."""
+        """Record stream items that were sent or received."""
         if is_sent:
             self.items_sent += count
         else:
@@ -159,9 +159,9 @@ class Observation(ObservedCall):
         else:
             self.request_bytes += size
         if self.begun and self.observers.counts_items:
-            self._tell_items(count, is_sent=is_sent)
+            self._notify_items(count, is_sent=is_sent)
 
-    def _tell_items(self, count: int, *, is_sent: bool) -> None:
+    def _notify_items(self, count: int, *, is_sent: bool) -> None:
         for _ in range(count):
             for observer, token in self.begun:
                 try:
@@ -171,12 +171,12 @@ class Observation(ObservedCall):
 
 
 class MadeCall(Observation):
-    """A call of a client, or an attempt at one.
+    """The observation of a client call or of one attempt.
 
     Attributes:
-        context: in which observers begin and end.
-        whole: the whole call, for an attempt.
-        attempts: how many there were.
+        context: The context in which the observers' `begin` and `end` run.
+        whole: For an attempt, the call that it belongs to.
+        attempts: The number of attempts so far.
     """
 
     context: contextvars.Context | None = None
@@ -184,45 +184,45 @@ class MadeCall(Observation):
     attempts: int = 0
 
     def finish(self, error: BaseException | None = None) -> None:
-        """Tell that it has ended, once."""
+        """Notify the observers that the call has ended. Further calls have no effect."""
         context, self.context = self.context, None
         if context is not None:
             context.run(self.end, error)
             self.whole = None
 
     def leave(self) -> None:
-        """Nobody wants the rest of its stream."""
+        """End the call as cancelled, because the caller stopped reading its stream."""
         if self.context is not None:
             self.code = Code.CANCELLED
             self.finish()
 
     def request(self, peer: str, size: int) -> None:
-        """The arguments go to this address."""
+        """Record that the arguments were sent to `peer`."""
         self.peer, self.request_bytes = peer, size
         if self.whole is not None:
             self.whole.request(peer, size)
 
     def reply(self, peer: str, size: int) -> None:
-        """This address has answered."""
+        """Record a reply from `peer`."""
         self.peer = peer
         self.reply_bytes += size
         if self.whole is not None:
             self.whole.reply(peer, size)
 
     def items(self, count: int, size: int, *, is_sent: bool) -> None:
-        """Items of a stream went out or came in."""
+        """Record stream items that were sent or received."""
         Observation.items(self, count, size, is_sent=is_sent)
         if self.whole is not None:
             self.whole.items(count, size, is_sent=is_sent)
 
 
 class ObservedHandler(RetryableHandler):
-    """Tells observers of the calls that a handler of a client is given.
+    """A client handler that reports its calls to observers.
 
     Args:
-        handler: makes the calls.
-        observers: are told.
-        peer: the address that all calls go to, if there is only one.
+        handler: The handler to wrap.
+        observers: The observers to notify.
+        peer: The server's address, if there is only one server.
     """
 
     def __init__(self, handler: Handler, observers: Observers, peer: str = "") -> None:
@@ -231,10 +231,10 @@ class ObservedHandler(RetryableHandler):
         self._peer = peer
 
     async def attempt(self, call: Call, recover: Recover | None = None) -> Any:
-        """Make a call; what `recover` makes of a failure is the outcome."""
+        """Make a call. If it fails with an RpcError and `recover` is given, return the result of `recover`."""
         seen = self._begin(call)
         metadata = seen.call.metadata_bytes
-        # for `call` itself may be made again, and others would see then what this attempt sent
+        # Copy the call, so that this attempt's metadata does not leak into a retry.
         given = Call(
             call.method, call.arguments, call.deadline, metadata, call.reply_metadata, None, call.route, seen
         )
@@ -243,7 +243,7 @@ class ObservedHandler(RetryableHandler):
         except BaseException as error:
             seen.finish(error)
             began = seen.began_at
-            # the error, which `seen` has, has frames that would have it
+            # Break the reference cycle from `seen` through the error's traceback back to `seen`.
             msgspec.structs.force_setattr(given, "traffic", None)
             del seen, given
             if recover is None or not isinstance(error, RpcError):
@@ -258,13 +258,13 @@ class ObservedHandler(RetryableHandler):
         try:
             return await recover(call, began, failure)
         finally:
-            del failure  # whose traceback has this frame: a reference cycle
+            del failure  # break the reference cycle through its traceback
 
     def _begin(self, call: Call) -> MadeCall:
         whole, observers, number = call.traffic, self._observers, 0
         if observers.side is Side.ATTEMPT and isinstance(whole, MadeCall) and whole.context is not None:
             number = whole.attempts = whole.attempts + 1
-            context = whole.context.copy()  # for that of a hedge may be a timer's, which serves many calls
+            context = whole.context.copy()  # a hedge may run in a shared timer's context
         else:
             whole, context = None, contextvars.copy_context()
         seen = MadeCall(
@@ -283,9 +283,7 @@ class ObservedHandler(RetryableHandler):
 
 
 def _end_stream(seen: MadeCall, call: Call, error: BaseException | None) -> None:
-    msgspec.structs.force_setattr(
-        call, "traffic", None
-    )  # or the error, which `seen` has, would refer to `seen`
+    msgspec.structs.force_setattr(call, "traffic", None)  # avoids a reference cycle through the error
     if isinstance(error, GeneratorExit):
         seen.leave()
     else:
@@ -293,24 +291,24 @@ def _end_stream(seen: MadeCall, call: Call, error: BaseException | None) -> None
 
 
 def observed_attempts(handler: Handler, observers: Sequence[Observer], peer: str = "") -> Handler:
-    """The handler below all middleware of a client, telling observers of each attempt; as it is where none wants that.
+    """Wrap a client's innermost handler to report each attempt. Return it unchanged if no observer needs attempts.
 
     Args:
-        handler: makes the attempts.
-        observers: of the client.
-        peer: the address that all attempts go to, if there is only one.
+        handler: The handler that makes the attempts.
+        observers: The client's observers.
+        peer: The server's address, if there is only one server.
     """
     attempts = Observers(observers, Side.ATTEMPT)
     return ObservedHandler(handler, attempts, peer) if attempts else handler
 
 
 def observed_calls(handler: Handler, observers: Sequence[Observer]) -> Handler:
-    """The top of a client's stack, telling observers of whole calls; its attempts belong to these."""
+    """Wrap a client's outermost handler to report whole calls, which are the parents of their attempts."""
     return ObservedHandler(handler, Observers(observers, Side.CLIENT))
 
 
 def exact_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """A loop's clock. That of uvloop stands still within a turn, and counts milliseconds."""
+    """Return a precise clock for a loop. uvloop's own has millisecond resolution and updates once per iteration."""
     is_simulated = (
         isinstance(loop, asyncio.BaseEventLoop) and type(loop).time is not asyncio.BaseEventLoop.time
     )
@@ -318,7 +316,7 @@ def exact_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
 
 
 def code_of(error: BaseException) -> Code:
-    """How a call ended that ended with this."""
+    """Return the status code for a call that ended with this exception."""
     if isinstance(error, RpcError):
         return error.code
     return Code.CANCELLED if isinstance(error, asyncio.CancelledError) else Code.UNKNOWN

@@ -1,7 +1,7 @@
-"""The interface of observers, which are told of calls: metrics, traces and access logs.
+"""The observer interface, used for metrics, tracing and access logs.
 
-Clients and servers take them as ``observers=[...]``. Without observers none of this runs. How they are told is in
-`observation`, `client` and `server`. After gRPC's stats handlers and stream tracers.
+Pass observers to a client or server with ``observers=[...]``. Without observers, none of this code runs. The modules
+`observation`, `client` and `server` deliver the notifications. Modelled on gRPC's stats handlers and stream tracers.
 """
 
 from __future__ import annotations
@@ -23,35 +23,35 @@ from rpcfw.errors import Code
 
 
 class Side(enum.Enum):
-    """Which view of a call an observer gets."""
+    """The point at which a call is observed."""
 
     CLIENT = "client"
-    """The whole call, as the code that made it sees it, with all attempts."""
+    """A whole call on the client, including all of its attempts."""
     ATTEMPT = "attempt"
-    """One attempt of a client. A call that is retried or hedged has several."""
+    """A single attempt on the client. A call that is retried or hedged has several."""
     SERVER = "server"
-    """The call being served."""
+    """A call being handled by the server."""
 
 
 class ObservedCall(msgspec.Struct, eq=False):
-    """One call, or one attempt at it, from its beginning to its end.
+    """The information about a call or attempt that is passed to an `Observer`.
 
     Attributes:
-        call: what is called, with its deadline and metadata. On a client, `send_metadata` in `Observer.begin` changes
-            what is sent.
-        side: the view that this is.
-        began_at: seconds of the loop's clock.
-        ended_at: the same; 0 while it is in progress.
-        peer: the address of the other side. On the client it is that of the node which took the call last, and known
-            when an attempt ends.
-        number: of the attempt, from 1; 0 for what is no attempt.
-        request_bytes: of the encoded arguments, streams included; 0 where they were never encoded.
-        reply_bytes: of the encoded result, streams included.
-        items_sent: items this side has sent on the call's stream.
-        items_received: items it has received.
-        code: how it ended; None while it is in progress, and for success.
-        error: what the handler raised, or what the caller is given; None for success.
-        refused: no handler ran: bad arguments, a limit, an unknown method or a middleware.
+        call: The call, including its deadline and metadata. On a client, use `send_metadata` in `Observer.begin` to add
+            metadata.
+        side: Whether this is a client call, a client attempt or a server call.
+        began_at: The start time, in seconds on the event loop's clock.
+        ended_at: The end time on the same clock, or 0 while the call is in progress.
+        peer: The remote address. On a client, this is the last node tried, and is known once an attempt ends.
+        number: The attempt number, starting at 1, or 0 if this is not an attempt.
+        request_bytes: The encoded size of the arguments, including streams. 0 if they were never encoded.
+        reply_bytes: The encoded size of the result, including streams.
+        items_sent: The number of stream items that this side has sent.
+        items_received: The number of stream items that this side has received.
+        code: The error code, or None if the call succeeded or is still in progress.
+        error: The exception raised by the handler or to the caller, or None on success.
+        refused: Whether the call was rejected before the handler ran, because of invalid arguments, a limit, an unknown
+            method or middleware.
     """
 
     call: Call
@@ -70,15 +70,15 @@ class ObservedCall(msgspec.Struct, eq=False):
 
     @property
     def duration_s(self) -> float:
-        """How long it took; 0 while it is in progress."""
+        """The duration of the call in seconds, or 0 while it is in progress."""
         return max(0.0, self.ended_at - self.began_at) if self.ended_at else 0.0
 
     def send_metadata(self, metadata: Metadata) -> None:
-        """Send these with the call. Works in `Observer.begin` on the client's sides; a server has none to send."""
+        """Add metadata to the outgoing call. Only has an effect in `Observer.begin` on a client."""
         self.send_packed(pack_metadata(metadata))
 
     def send_packed(self, metadata: bytes) -> None:
-        """`send_metadata` for what is a msgpack map already: nearly free for a call that has no metadata yet."""
+        """Add metadata that is already encoded as a msgpack map. This is very fast if the call has no metadata yet."""
         call = self.call
         if call.metadata_bytes:
             metadata = pack_metadata({**call.metadata, **unpack_metadata(metadata)})
@@ -87,14 +87,15 @@ class ObservedCall(msgspec.Struct, eq=False):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RefusedRequest:
-    """A request that no method could be found for, or whose arguments or size did not fit: there is no `Call`.
+    """A request that was rejected before a `Call` was created: an unknown method, invalid arguments or a size limit.
 
     Attributes:
-        path: the method that was asked for, ``shop.Orders/get``; as the peer wrote it where there is no such method.
-        peer: who asked.
-        code: what it was told.
-        message: the same in words.
-        known: whether the server has that method; a label made of an unknown one would let strangers fill the memory.
+        path: The requested method, such as ``shop.Orders/get``. For an unknown method, this is the peer's raw input.
+        peer: The caller's address.
+        code: The error code sent to the caller.
+        message: The error message sent to the caller.
+        known: Whether the method exists. Do not use unknown paths as metric labels, because any client could then
+            exhaust the server's memory.
     """
 
     path: str
@@ -109,16 +110,16 @@ QUICK_S = 0.005
 
 
 class CallCounter(CallCounts, abc.ABC):
-    """Counts the plain calls of one method: those without streams.
+    """Counts the unary calls of one method.
 
-    The client or server adds to the attributes directly, since calling `succeeded` each time would cost more.
+    The client or server updates the attributes directly, which is faster than calling `succeeded` for every call.
 
     Attributes:
-        begun: calls that have begun.
-        quick: calls that had a result within `quick_limit_s`, which is `QUICK_S` by default.
-        quick_s: the sum of their durations.
-        request_bytes: the size of the arguments of all calls.
-        reply_bytes: the size of their results.
+        begun: The number of calls started.
+        quick: The number of calls that succeeded within `quick_limit_s`, which defaults to `QUICK_S`.
+        quick_s: The total duration of the quick calls.
+        request_bytes: The total size of the arguments of all calls.
+        reply_bytes: The total size of the results of all calls.
     """
 
     __slots__ = ()
@@ -132,56 +133,67 @@ class CallCounter(CallCounts, abc.ABC):
 
     @abc.abstractmethod
     def succeeded(self, took_s: float) -> None:
-        """A call had a result, after more than `quick_limit_s`."""
+        """Record a successful call that took longer than `quick_limit_s`."""
 
     @abc.abstractmethod
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
-        """A call failed. `ObservedCall` describes the arguments."""
+        """Record a failed call. See `ObservedCall` for the meaning of the arguments."""
 
 
 class Observer:
-    """Sees the calls of a client or a server. Derive from it, and define the methods that you need.
+    """Base class for monitoring the calls of a client or server. Override the methods that you need.
 
-    All of them run on the event loop. An exception that one raises is logged, and the call goes on.
+    All methods run on the event loop. If one raises an exception, it is logged and the call continues.
 
     Attributes:
-        sides: the views it wants; all by default. A view that no observer wants costs nothing.
+        sides: The sides to observe. Defaults to all. A side that has no observers adds no overhead.
+
+    Example:
+        ```python
+        class SlowCalls(rpcfw.Observer):
+            def end(self, seen, token):
+                if seen.duration_s > 1:
+                    print(seen.call.method.path, seen.duration_s)
+
+        server = rpcfw.serve(Shop(), observers=[SlowCalls()])
+        ```
     """
 
     sides: Collection[Side] = frozenset(Side)
 
     def attach(self, owner: Any) -> Observer:
-        """Called when a `Server` or `Client` is made with it. Returns the observer for that one, usually `self`."""
+        """Return the observer to use for a new `Server` or `Client`, usually `self`."""
         return self
 
     def counter(self, method: MethodSpec) -> CallCounter | None:
-        """A counter for the plain calls of a method, for observers that only count. Asked for once for each method.
+        """Return a counter for a method's unary calls, or None to receive `begin` and `end` for every call.
 
-        Counting costs a tenth of what `begin` and `end` cost. None, the default, has these called for every call.
-        Define them in any case: they are told of calls with streams, large messages and other extras.
+        This is called once per method. Override it if you only need counts, which cost about a tenth as much as `begin`
+        and `end`. You must still implement those two methods, because they are used for calls that are not on the fast
+        path, such as streams and large messages.
         """
         return None
 
     def skip(self, call: Call) -> Call | None:
-        """Whether this observer skips a call. Called before `begin`; None, the default, means that it does not.
+        """Decide whether to skip observing a call. This is called before `begin`.
 
-        To skip the call and its attempts, return the call to make: the same, or one with other metadata. On a server
-        this runs in the context of the handler.
+        Return None, the default, to observe the call. To skip the call and its attempts, return the call, optionally
+        with different metadata. On a server, this method runs in the handler's context.
         """
         return None
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call begins. What this returns is given to the others as `token`.
+        """Handle the start of a call. The return value is passed to `item` and `end` as `token`.
 
-        Context variables that are set here are seen by `end`. On the server the handler sees them, too; on the client
-        they are seen by `begin` of the call's attempts, and not by the caller.
+        Context variables that you set here are visible in `end`. On a server, they are also visible in the handler. On
+        a client, they are visible in `begin` for the call's attempts, but not to the caller.
         """
 
     def item(self, seen: ObservedCall, token: Any, *, sent: bool) -> None:
-        """An item of a stream was sent, or received."""
+        """Handle a stream item that was sent or received."""
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """The call has ended, whatever came of it. It runs in the context of `begin`."""
+        """Handle the end of a call, whether it succeeded or failed. This runs in the same context as `begin`."""
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """A server refused a request before there was a call."""
+        """Handle a request that the server rejected before creating a `Call`."""

@@ -39,16 +39,16 @@ class ServerObservers(Observers):
     """
 
     def __init__(self, observers: Sequence[Observer]) -> None:
-        wanting = [observer for observer in observers if Side.SERVER in observer.sides]
-        super().__init__(with_skipping(wanting), Side.SERVER)
-        self.counting = next(filter(counts, wanting), None)
+        subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
+        super().__init__(with_skipping(subscribed), Side.SERVER)
+        self.counting = next(filter(counts, subscribed), None)
         self.counters: dict[Hashable, CallCounter | None] = {}
-        others = [observer for observer in wanting if observer is not self.counting]
+        others = [observer for observer in subscribed if observer is not self.counting]
         sampled = getattr(others[0], "sampled", None) if len(others) == 1 else None
         self.reports_failures = isinstance(sampled, Observer)
         if isinstance(sampled, Observer):
             others = [sampled]
-        self.has_fast_path = bool(wanting) and all(map(skips, others))
+        self.has_fast_path = bool(subscribed) and all(map(skips, others))
         self.skipping = Observers(others, Side.SERVER)
         self.skips_served: Callable[[bytes], bool] | None = None
         if len(others) == 1:
@@ -129,11 +129,11 @@ class CountedCall(Observation):
             Observation.end(self, error)
 
     def _not_skipping(self) -> list[Observer]:
-        wanting = []
+        subscribed = []
         for observer in self.observers.each:
             try:
                 if observer.skip(self.call) is None:
-                    wanting.append(observer)
+                    subscribed.append(observer)
             except Exception:  # the error is logged if the observer fails again in `begin`
-                wanting.append(observer)
-        return wanting
+                subscribed.append(observer)
+        return subscribed

@@ -8,6 +8,6 @@ from collections.abc import Callable
 
 
 def wall_clock() -> float:
-    """Seconds since 1970. A simulated loop has its own date."""
-    told: Callable[[], float] = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
-    return told()
+    """Return the current Unix time, or the simulated time on a simulated loop."""
+    clock: Callable[[], float] = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
+    return clock()

@@ -18,16 +18,16 @@ _S_PER_ENTRY = 5e-6
 
 
 _READING_S = 0.1
-"""After a delay, replies that have arrived in time are read for this long before calls are ended."""
+"""After a stall, the time allowed for reading replies that have already arrived before their calls expire."""
 
 
 class Deadlines:
     """Calls `expire(stream)` for each call whose deadline has passed.
 
     Args:
-        loop: the deadlines are times of its clock.
-        entries: gives (stream, deadline) for each call in progress.
-        expire: called for each expired call; may remove it.
+        loop: The event loop whose clock the deadlines refer to.
+        entries: Returns (stream, deadline) for each call in progress.
+        expire: Called for each expired call. It may remove the call.
     """
 
     __slots__ = ("_context", "_entries", "_expire", "_is_reading", "_loop", "_timer", "next_look")

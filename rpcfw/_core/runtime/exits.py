@@ -19,20 +19,20 @@ EXITS = (
     asyncio.CancelledError,
     concurrent.futures.CancelledError,
 )
-"""Exceptions that a thread must not set on a future. A future refuses StopIteration, so the call would never end. The
-others do not make a waiting task fail, but close or cancel it, or end the event loop.
+"""Exceptions that a thread must not set on a future. Futures reject StopIteration, so the call would hang. The others
+would close or cancel the waiting task, or stop the event loop, instead of failing the task.
 """
 
 
 def ordinary(error: BaseException) -> Exception:
-    """An ordinary exception with the name and text of one of `EXITS`, to raise in its place."""
+    """Return a regular `Exception` with the same name and message as one of `EXITS`, to raise instead of it."""
     kind = type(type(error).__name__, (Exception,), {"__module__": type(error).__module__})
     made: Exception = kind(*error.args)
     return made
 
 
 def ends_process(error: BaseException) -> bool:
-    """Whether a signal caused this exception while a handler ran, so that it should end the process, not the call."""
+    """Return whether the exception was caused by a signal, and so should end the process rather than the call."""
     if not isinstance(error, SystemExit | KeyboardInterrupt):
         return False
     # Signal handlers only run in the main thread.

@@ -1,4 +1,4 @@
-"""Lets tasks wait until something changes. The code that changes it calls `notify`."""
+"""Lets tasks wait for a change, which other code signals by calling `notify`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import math
 
 
 class Notifier:
-    """Wakes the tasks that wait for the next change. Its length is their number."""
+    """Wakes the tasks that are waiting for the next change. `len()` returns the number of waiting tasks."""
 
     __slots__ = ("_waiting",)
 
     def __init__(self) -> None:
-        self._waiting: dict[asyncio.Future[bool], None] = {}  # in the order in which they came
+        self._waiting: dict[asyncio.Future[bool], None] = {}  # in arrival order
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -32,7 +32,7 @@ class Notifier:
             del self._waiting[waiter]
 
     async def changes_before(self, time: float) -> bool:
-        """Wait for the next change. False if there is none before this time of the loop's clock."""
+        """Wait for the next change. Return False if none occurs before `time` on the loop's clock."""
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiting[waiter] = None

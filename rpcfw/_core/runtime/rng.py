@@ -1,4 +1,4 @@
-"""Makes the random number generators for jitter, sampling and IDs. A simulated loop gives seeded ones."""
+"""Creates random number generators for jitter, sampling and IDs. On a simulated loop they are seeded."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 
 
 def new_rng() -> random.Random:
-    """A new random number generator. A simulated loop has a `new_rng` method, which makes it from the loop's seed."""
+    """Return a new random number generator. A simulated loop derives it from its seed with its `new_rng` method."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:

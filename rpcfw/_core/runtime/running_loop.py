@@ -1,7 +1,7 @@
-"""Whether code runs on a given event loop, without the system call of `asyncio.get_running_loop` on Python 3.11.
+"""Checks whether code is running on a given event loop, without a system call.
 
-That function asks for the process's number each time, in case the process was forked. The same follows from two facts
-that cost less: the loop runs, and this is the thread that it was seen in.
+On Python 3.11, `asyncio.get_running_loop` calls `getpid` every time to detect a fork. It is cheaper to check that the
+loop is running and that the current thread is the one in which the loop was last seen.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ ASKS_SYSTEM = sys.version_info < (3, 12)
 """Whether `asyncio.get_running_loop` makes a system call."""
 
 ThreadMark = Any
-"""A lock that a thread never releases. Its `_is_owned()`, which `threading.Condition` relies on, knows that thread."""
+"""A lock that one thread holds forever. Its `_is_owned()` method, which `threading.Condition` uses, detects it."""
 NO_THREAD: ThreadMark = threading.RLock()
-"""Held by none."""
+"""A mark that no thread holds."""
 
 _here = threading.local()
 _marks: weakref.WeakSet[ThreadMark] = weakref.WeakSet()
@@ -28,7 +28,7 @@ _PLAIN = ("asyncio", "uvloop")
 
 
 def mark_of_thread() -> ThreadMark:
-    """The mark of this thread."""
+    """Return the mark of the current thread."""
     mark: ThreadMark = getattr(_here, "mark", NO_THREAD)
     if not mark._is_owned():
         mark = _here.mark = threading.RLock()
@@ -38,7 +38,7 @@ def mark_of_thread() -> ThreadMark:
 
 
 def _forget_threads() -> None:
-    """The threads of a forked process have the numbers of its parent's, but not their loops."""
+    """Reset all marks after a fork, because the child inherits its parent's thread IDs but not its loops."""
     for mark in list(_marks):
         mark._at_fork_reinit()
 
@@ -48,17 +48,17 @@ if hasattr(os, "register_at_fork"):
 
 
 class AskedLoop:
-    """A loop whose `is_running` may mean something else: a simulated one has code run outside it, as if in a thread."""
+    """Adapts a loop whose `is_running` is not sufficient. A simulated loop runs some code as if in another thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.time: Callable[[], float] = loop.time
 
     def is_running(self) -> bool:
-        """Whether this code runs on it."""
+        """Return whether the current code is running on the loop."""
         return asyncio._get_running_loop() is self._loop
 
 
 def telling(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | AskedLoop:
-    """The loop, or what stands for it, whose `is_running` is enough to know in its own thread."""
+    """Return the loop or an adapter, whose `is_running` shows whether code in the loop's thread is running on it."""
     return loop if type(loop).__module__.partition(".")[0] in _PLAIN else AskedLoop(loop)

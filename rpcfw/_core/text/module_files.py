@@ -1,7 +1,8 @@
-"""Files to modules: the dotted name under which a file is imported, and the folder that has to be on the path for it.
+"""Maps a file path to its dotted module name and the directory that must be on `sys.path` to import it.
 
-A folder without an ``__init__.py`` may be a namespace package (PEP 420) or just hold scripts. What its files import
-tells: `from corp.team.models import Order` names the packages around it, `from models import Order` a neighbour.
+A directory without ``__init__.py`` can be a namespace package (PEP 420) or a directory of scripts. The imports in its
+files decide which: `from corp.team.models import Order` names the enclosing packages, whereas `from models import
+Order` names a sibling module.
 """
 
 from __future__ import annotations
@@ -16,18 +17,17 @@ from typing import NamedTuple
 
 
 class ModuleFile(NamedTuple):
-    """The dotted name of a module, empty for a folder that is on the path itself, and the folder on the path."""
+    """A dotted module name and its `sys.path` entry. The name is empty if the path is that entry itself."""
 
     name: str
     root: Path
 
 
 def make_importable(where: str) -> str:
-    """The dotted name of a module that a command line names, by a path or a name, once it can be imported.
+    """Make a module importable, given its path or name from the command line, and return its dotted name.
 
-    The current folder is on `sys.path` afterwards, and so is the one that the module is imported from.
-
-    Raises FileNotFoundError for a path at which there is nothing.
+    Adds the current directory and the module's import root to `sys.path`. Raises FileNotFoundError if the path does not
+    exist.
     """
     here = Path.cwd()
     if is_path(where):
@@ -41,12 +41,12 @@ def make_importable(where: str) -> str:
 
 
 def is_path(where: str) -> bool:
-    """Whether a module is named by its path: ``shop/contract.py``, ``shop/``, ``contract.py``."""
+    """Return whether `where` is a path, such as ``shop/contract.py``, ``shop/`` or ``contract.py``."""
     return where.endswith(".py") or "/" in where or "\\" in where
 
 
 def locate(path: Path) -> ModuleFile:
-    """The module at a path, of a file or a folder."""
+    """Return the module name and import root of a file or directory."""
     path = path.resolve()
     folder = path if path.is_dir() else path.parent
     while (folder / "__init__.py").is_file():
@@ -57,7 +57,7 @@ def locate(path: Path) -> ModuleFile:
 
 
 def root_of(name: str, directory: Path) -> Path:
-    """The folder from which a dotted name is imported: `directory`, or ``src`` in it where only that has the module."""
+    """Return the import root for a dotted name: `directory`, or its ``src`` folder if only that has the module."""
     top = name.partition(".")[0]
     source = directory / "src"
     is_in = [(root / top).is_dir() or (root / f"{top}.py").is_file() for root in (directory, source)]
@@ -65,7 +65,7 @@ def root_of(name: str, directory: Path) -> Path:
 
 
 def _root_around(folder: Path, path: Path) -> Path:
-    """The folder from which what lies in `folder` is imported: that folder, or one around its namespace packages."""
+    """Return the import root for `folder`: the folder itself, or the parent of its namespace packages."""
     names, is_in_package = _imports_beside(path)
     if any((folder / name).is_dir() or (folder / f"{name}.py").is_file() for name in names):
         return folder
@@ -78,7 +78,8 @@ def _root_around(folder: Path, path: Path) -> Path:
     for root in around:
         if root in on_path or (root.name == "src" and _is_of_project(root, here)):
             return root
-    is_outermost = folder == (path if path.is_dir() else path.parent)  # within a package dots lead no further
+    # Relative imports cannot leave a package.
+    is_outermost = folder == (path if path.is_dir() else path.parent)
     if is_in_package and is_outermost and len(around) > 1:
         return next(
             (root for root in around[1:] if root == here or (root / "pyproject.toml").is_file()), around[1]
@@ -87,12 +88,12 @@ def _root_around(folder: Path, path: Path) -> Path:
 
 
 def _is_of_project(source: Path, here: Path) -> bool:
-    """Whether a folder called ``src`` has the sources of one project, and not whole projects, as `/usr/src` has."""
+    """Return whether a ``src`` directory holds the sources of one project, unlike `/usr/src`, for example."""
     return source.is_relative_to(here) or (source.parent / "pyproject.toml").is_file()
 
 
 def _importable_from(folder: Path) -> Iterator[Path]:
-    """The folder and those around it, as far as their names can stand in an import."""
+    """Yield the folder and its parents, for as long as their names are valid identifiers."""
     yield folder
     while folder.name.isidentifier():
         folder = folder.parent
@@ -100,7 +101,7 @@ def _importable_from(folder: Path) -> Iterator[Path]:
 
 
 def _imports_beside(path: Path) -> tuple[set[str], bool]:
-    """The top-level names that a file and its neighbours import, and whether one imports by dots."""
+    """Return the top-level names that a file and its siblings import, and whether any of them uses relative imports."""
     files = [*path.glob("*.py"), *path.glob("*/*.py")] if path.is_dir() else path.parent.glob("*.py")
     names: set[str] = set()
     is_relative = False
@@ -120,7 +121,7 @@ def _imports_beside(path: Path) -> tuple[set[str], bool]:
 
 
 def _is_found_elsewhere(name: str) -> bool:
-    """Whether a name is that of a module that is installed, other than parts of the same namespace package."""
+    """Return whether `name` is an installed module other than a namespace package."""
     try:
         spec = importlib.util.find_spec(name)
     except ValueError:

@@ -1,4 +1,4 @@
-r"""Escapes control characters in text from others, so that it cannot move the cursor or fake a line in a terminal.
+r"""Escapes control characters in untrusted text, so that it cannot move the cursor or forge a line in a terminal.
 
 `rpcfw._cli.output` applies it to everything the commands print, and the access log to its lines. Letters, spaces and
 symbols of all scripts stay unchanged.
@@ -8,10 +8,10 @@ from __future__ import annotations
 
 _CONTROLS = [code for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"]
 _REORDERING = [*range(0x202A, 0x202F), *range(0x2066, 0x206A)]
-"""They change the order in which text is displayed (Unicode Technical Report 36, section 2.4)."""
+"""Characters that change the display order of text (Unicode Technical Report 36, section 2.4)."""
 _LINE_ENDS = [0x2028, 0x2029]
 _SURROGATES = range(0xD800, 0xE000)
-"""Half characters, as in file names that are not UTF-8. Terminals cannot print them."""
+"""Lone surrogates, which occur in file names that are not valid UTF-8. Terminals cannot print them."""
 _UNFIT = [*_CONTROLS, *_REORDERING, *_LINE_ENDS, *_SURROGATES]
 _TEXT = {code: f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}" for code in _UNFIT}
 _LINE = {**_TEXT, ord("\n"): "\\n"}

@@ -1,4 +1,4 @@
-"""Decodes text and JSON from files and pipes, in the forms that people, editors and spreadsheets save.
+"""Decodes text and JSON from files and pipes, in the encodings that editors and spreadsheets commonly use.
 
 The encoding is UTF-8, unless the file begins with the byte order mark of UTF-16 or UTF-32; the locale does not matter.
 Legacy encodings cannot be detected reliably, so they are an error that names the line. Nothing here opens a file.
@@ -14,7 +14,7 @@ from typing import Any
 
 _READ_BYTES = 64 * 1024
 _SHOWN = 40
-"""The number of characters of a line in an error message."""
+"""The maximum number of characters of a line to quote in an error message."""
 _DOUBLE_QUOTES = (
     "\N{LEFT DOUBLE QUOTATION MARK}\N{RIGHT DOUBLE QUOTATION MARK}\N{DOUBLE LOW-9 QUOTATION MARK}"
 )
@@ -23,11 +23,11 @@ _TYPOGRAPHIC = {**dict.fromkeys(_DOUBLE_QUOTES, '"'), **dict.fromkeys(_SINGLE_QU
 
 
 class TextError(ValueError):
-    """A text cannot be decoded or parsed.
+    """Raised when text cannot be decoded or parsed.
 
     Attributes:
-        reason: what is wrong, and how to fix it.
-        line: the line, counted from 1; 0 if it is not known.
+        reason: A description of the problem and how to fix it.
+        line: The line number, starting at 1, or 0 if it is unknown.
     """
 
     def __init__(self, reason: str, line: int = 0) -> None:
@@ -37,7 +37,7 @@ class TextError(ValueError):
 
 
 class RepeatedNameError(TextError):
-    """An object in a JSON text has the same name twice, so one of its values would be lost."""
+    """Raised when a JSON object has a duplicate key, because one of the values would be lost."""
 
 
 def text_of(data: bytes) -> str:
@@ -66,7 +66,7 @@ def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
     """Decode a stream line by line, without line ends. Raises TextError.
 
     Args:
-        read: reads up to the given number of bytes, and returns none at the end.
+        read: Reads up to the given number of bytes, and returns empty bytes at the end of the stream.
     """
     part = read(_READ_BYTES)
     if not json.detect_encoding(part).startswith("utf-8"):
@@ -88,7 +88,7 @@ def lines_of(read: Callable[[int], bytes]) -> Iterator[str]:
 
 
 def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
-    """Parse a JSON text. Raises TextError, also for an object that has a name twice."""
+    """Parse JSON. Raises TextError if it is invalid or has duplicate keys."""
     try:
         return json.loads(text, object_pairs_hook=_object, parse_float=parse_float)
     except json.JSONDecodeError as error:
@@ -96,13 +96,13 @@ def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
     except _TwiceError as error:
         places = [*re.finditer(rf"{re.escape(json.dumps(error.name, ensure_ascii=False))}\s*:", text)]
         line = text.count("\n", 0, places[1].start()) + 1 if len(places) == 2 else 0
-        raise RepeatedNameError(f"{error.name!r} is there twice; keep one of them", line) from None
+        raise RepeatedNameError(f"{error.name!r} appears twice; keep one of them", line) from None
     except RecursionError:
         raise TextError("values are nested too deeply") from None
 
 
 def hint_at(text: str, at: int) -> str:
-    """A hint for common errors, such as typographic quotes, to append to a parser's message.
+    """Return a hint about common errors, such as typographic quotes, to append to a parser's message.
 
     Args:
         text: the text that could not be parsed.

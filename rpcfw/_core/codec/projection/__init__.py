@@ -1,8 +1,9 @@
-"""Projections: reduce a value to what its declared type allows to be sent.
+"""Projections, which reduce a value to the fields of its declared type before it is sent.
 
-Encoders send all fields of an object. If a database row derives from the declared `User`, that would include its
-password. So each declared type has a projection. It first checks whether all objects are exactly of the declared
-classes, which is fast and usually the case. Otherwise the value is reduced to plain values with the declared fields.
+Encoders send every field of an object, so a database row that subclasses the declared `User` would leak its password.
+To prevent this, each declared type has a projection. It first checks whether all objects have exactly their declared
+classes, which is fast and usually true. Otherwise it converts the value to built-in types with only the declared
+fields.
 """
 
 from rpcfw._core.codec.projection.maker import projection_of

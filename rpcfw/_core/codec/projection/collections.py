@@ -36,9 +36,9 @@ def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def _look_at_items(item: Projection) -> Look:
-    """Make the check for the items of a collection.
+    """Return a function that checks the items of a collection.
 
-    It is faster if all have to be of one class without nested objects.
+    The check is faster if all items must be of a single class with no nested objects.
     """
     looks, only = item.looks, item.only
 
@@ -84,7 +84,7 @@ def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
     if arguments and holds_messages(arguments[1]):
         part = of(arguments[1])
         look_at_items = _look_at_items(part)
-        look = lambda value: look_at_items(value.values())  # noqa: E731  # it has no name but `look`
+        look = lambda value: look_at_items(value.values())  # noqa: E731  # a def would redefine `look`
         made.reduce = lambda value: {
             key: reduced(part, inner, f"[{key!r}]") for key, inner in _map_of(value).items()
         }

@@ -1,4 +1,4 @@
-"""Making projections, once for each type."""
+"""Creates and caches the projection of each type."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MOST_KNOWN = 4096
 
 
 def projection_of(declared: Any) -> Projection:
-    """The projection of a declared type. Equal types share one."""
+    """Return the projection of a declared type. Equal types share one projection."""
     maker = _Maker()
     made = maker.of(declared)
     if len(_known) + len(maker.made) > _MOST_KNOWN:
@@ -29,13 +29,13 @@ def projection_of(declared: Any) -> Projection:
 
 
 class _Maker:
-    """Makes projections. Other threads see them only when they are complete."""
+    """Builds projections. Other threads see them only once they are complete."""
 
     def __init__(self) -> None:
         self.made: dict[Any, Projection] = {}
 
     def of(self, declared: Any) -> Projection:
-        """The projection of a type. It may not be complete yet, since types may be recursive."""
+        """Return the projection of a type. It may still be incomplete if the type is recursive."""
         if is_encoded(declared):
             return _encoded(declared)
         declared = bare(declared)

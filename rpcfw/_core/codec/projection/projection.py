@@ -14,19 +14,18 @@ Look = Callable[[Any], bool]
 
 
 class Projection:
-    """Decides how values of one declared type are sent.
+    """Determines how values of one declared type are sent.
 
     Attributes:
-        looks: the classes whose values can be encoded directly if a check succeeds; None in place of a check if none is
-            needed.
-        reduce: converts any other value to a plain one that the type allows. Raises PlacedError.
-        form: the kind of the values on the wire, for unions.
-        items: the class of a list's items, if the list needs no other check than that.
-        rows: for a class with one such list: how to get the list, and the class of its items.
-        constants: fields with a fixed set of values, by which members of a union are told apart.
-        names: the fields of a message class.
-        is_encoded: whether pydantic converts all values, including scalars.
-        reads_attributes: whether the type is a model with `from_attributes`.
+        looks: Maps each class that can be encoded directly to a check that must pass first, or to None.
+        reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
+        form: The kind of value on the wire, used for unions.
+        items: The class of a list's items, if that is the only check that the list needs.
+        rows: For a class with one such list, the list's getter and the class of its items.
+        constants: The fields with a fixed set of values, which distinguish the members of a union.
+        names: The field names of a message class.
+        is_encoded: Whether pydantic converts all values, including scalars.
+        reads_attributes: Whether the type is a model with `from_attributes`.
     """
 
     __slots__ = (
@@ -67,7 +66,7 @@ class Projection:
         return isinstance(self.looks, Everything)
 
     def passes(self, value: Any) -> bool:
-        """Whether a value can be encoded directly."""
+        """Return whether a value can be encoded directly."""
         look = self.looks.get(type(value), refuse)
         return look is None or look(value)
 
@@ -76,16 +75,16 @@ class Everything(dict[type, Any]):
     """The checks of a type that allows any value."""
 
     def get(self, key: type, default: Any = None) -> None:
-        """No check is needed."""
+        """Return None, because no class needs a check."""
 
 
 def refuse(value: Any) -> bool:
-    """The check for a class that is not declared. It always fails."""
+    """Return False. This is the check for undeclared classes."""
     return False
 
 
 def mismatch(expected: str, value: Any) -> PlacedError:
-    """The error for a value that does not fit its declared type."""
+    """Return the error for a value that does not match its declared type."""
     return PlacedError(f"expected {expected}, got {type(value).__name__}")
 
 
@@ -94,20 +93,20 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Whether a type contains message classes, or encoded types such as `Base64Bytes`."""
+    """Return whether a type contains message classes, or encoded types such as `Base64Bytes`."""
     return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:
-    """Reduce a value to what its type allows. Scalars are returned as they are, and the receiver checks them.
+    """Reduce a value to its declared type. Scalars are returned unchanged, for the receiver to validate.
 
     Args:
-        part: the projection of the type.
-        value: the value.
-        step: the step from the containing object to the value, for errors.
+        part: The projection of the type.
+        value: The value to reduce.
+        step: The path step from the containing object, for error messages.
 
     Raises:
-        PlacedError: the value does not fit the type, so it is unclear what may be sent.
+        PlacedError: The value does not match the type, so the fields to send cannot be determined.
     """
     if (isinstance(value, _SINGLE) and not part.is_encoded) or part.passes(value):
         return value
@@ -122,7 +121,7 @@ Part = tuple[Callable[[Any], Any], Projection]
 
 
 def look_at(parts: Sequence[Part]) -> Look:
-    """Make the check for several parts of a value."""
+    """Return a function that checks several parts of a value."""
 
     def look(value: Any) -> bool:
         for get, part in parts:
@@ -130,7 +129,7 @@ def look_at(parts: Sequence[Part]) -> Look:
                 inside = get(value)
             except (AttributeError, KeyError):  # the field is not set
                 continue
-            # the code of `passes`, to save a function call for each level
+            # `passes` is inlined to save a function call per level.
             inner = part.looks.get(type(inside), refuse)
             if inner is not None and not inner(inside):
                 return False

@@ -117,7 +117,7 @@ class _Record:
         self.constants |= {name: (value,) for name, value in self._tag.items()}
 
     def reduce(self, value: Any) -> Any:
-        """The fields by name, or in order if the class is sent as an array."""
+        """Return the declared fields as a dict, or as a list if the class is sent as an array."""
         if self._sort == "model" and isinstance(value, self._cls):
             return self._reduce_model(value)
         if self.reads_attributes and not isinstance(value, Mapping) and not self._has_fields(value):
@@ -134,7 +134,7 @@ class _Record:
         return {**self._tag, **given} if self._tag else given
 
     def _reduce_model(self, value: Any) -> Any:
-        """The fields as pydantic serializes them. A serializer may change the form of a field or of the whole model."""
+        """Serialize the fields with pydantic. A custom serializer can change the form of a field or the model."""
         packed = packer_of(self._cls)(value)
         if not isinstance(packed, dict):
             return packed
@@ -181,7 +181,7 @@ class _Record:
         return given
 
     def _read_foreign(self, value: Any) -> dict[str, Any] | None:
-        """The fields of an object that is no instance of the class; None if it lacks them."""
+        """Return the fields of a mapping or sequence, or None if they should be read as attributes."""
         cls, fields = self._cls, self._fields
         if isinstance(value, Mapping):
             if self._aliases:

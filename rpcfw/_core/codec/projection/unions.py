@@ -1,4 +1,4 @@
-"""Projections of unions: a value is reduced as the member to which it belongs."""
+"""Projections of unions. A value is reduced by the projection of the member that it belongs to."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def _is_single(value: Any) -> bool:
 
 
 def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
-    """The member to which a map, or an object of another class, belongs. If members have constants, these decide.
+    """Return the union member for a mapping or an object of another class, using constant fields if possible.
 
-    A map may lack fields with a default. Then it belongs to the member that has most of its keys.
+    A mapping can omit fields that have defaults. In that case, choose the member that has the most of its keys.
     """
     maps = [member for member in members if member.form == "map"]
     is_map = isinstance(value, Mapping)

@@ -1,4 +1,4 @@
-"""Which values a client and a server can exchange if their versions of a method differ.
+"""Determines which values a client and a server can exchange if their versions of a method differ.
 
 Neither side is known to be newer. Arguments are compared from the client to the server, and results from the server to
 the client; the opposite direction of each does not matter. Changes from an old to a new version are judged in
@@ -17,11 +17,11 @@ from rpcfw._core.interface.versions.members import Owner
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refusal:
-    """Something that one side may send and the other refuses.
+    """A value that one side may send and the other side rejects.
 
     Attributes:
-        text: what it is, and which side refuses it.
-        value: the value as errors show it, if it is a single one.
+        text: A description of the value and of which side rejects it.
+        value: The value as it appears in error messages, if it is a single value.
     """
 
     text: str
@@ -30,12 +30,12 @@ class Refusal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Agreement:
-    """What the two sides can exchange.
+    """The result of comparing a client's and a server's version of a method.
 
     Attributes:
-        obstacles: reasons why no call is possible; empty if calls are possible.
-        refused_by_server: parts of the arguments and of the client's stream that the server refuses.
-        refused_by_client: parts of the results, of the server's stream and of its errors that the client refuses.
+        obstacles: The reasons why no call can succeed. Empty if calls are possible.
+        refused_by_server: The parts of the arguments and the client's stream that the server rejects.
+        refused_by_client: The parts of the result, the server's stream and the errors that the client rejects.
     """
 
     obstacles: tuple[str, ...] = ()
@@ -72,7 +72,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
 
 
 class _Refusals:
-    """Collects what a reader refuses of a writer's messages, without duplicates."""
+    """Collects the values that a reader rejects in a writer's messages, without duplicates."""
 
     def __init__(self, writer: str, reader: str) -> None:
         self._writer, self._reader = writer, reader

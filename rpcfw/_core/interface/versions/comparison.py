@@ -1,4 +1,4 @@
-"""Comparing the types of two versions. Only what the wire shows counts, so renaming a class changes nothing.
+"""Compares the types of two interface versions. Only the wire format matters, so class names are ignored.
 
 Classes are compared in pairs. Each pair is compared once, however many types and methods use it.
 """
@@ -30,9 +30,7 @@ Found = tuple[Drift, bool]
 
 @dataclasses.dataclass(slots=True)
 class _Differences:
-    """The differences in one type or class, and the pairs of classes that it refers to, which are compared
-    separately.
-    """
+    """The differences found in one type, and the pairs of referenced classes that remain to be compared."""
 
     drifts: list[Found] = dataclasses.field(default_factory=list)
     classes: list[tuple[tuple[str, str], bool]] = dataclasses.field(default_factory=list)
@@ -57,20 +55,20 @@ class Comparison:
         self._classes: dict[tuple[str, str], _Differences] = {}
 
     def types(self, old: Schema, new: Schema, path: str, *, none_suffices: bool = True) -> Iterator[Found]:
-        """The differences between two types, including all classes that they use.
+        """Return the differences between two types, including all classes that they use.
 
         Args:
-            old: the type in the old version.
-            new: the type in the new version.
-            path: where it is declared.
-            none_suffices: whether messages are still useful if only None can be read.
+            old: The type in the old version.
+            new: The type in the new version.
+            path: The location of the declaration.
+            none_suffices: Whether messages are still useful if None is the only value that can be read.
         """
         found = _Differences()
         self._types(old, new, path, found, none_suffices=none_suffices)
         return self._with_classes(found)
 
     def parameters(self, old: Sequence[Schema], new: Sequence[Schema], owner: Owner) -> Iterator[Found]:
-        """The differences between the parameters of two methods, including all classes that they use."""
+        """Return the differences between the parameters of two methods, including all classes that they use."""
         found = _Differences()
         self._members(by_name(old, new), owner, found)
         return self._with_classes(found)
@@ -170,9 +168,7 @@ class Comparison:
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
 
     def _pair_relatives(self, before: dict[Any, Schema], after: dict[Any, Schema]) -> None:
-        """Match union members that changed how they are recognised, such as int and float, or classes with a new
-        tag.
-        """
+        """Pair up union members whose key has changed, such as int and float, or a class with a new tag."""
         gone, come = (
             [key for key in one if key not in other] for one, other in ((before, after), (after, before))
         )
@@ -240,7 +236,7 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 
 
 def _tags(old: Schema, new: Schema) -> Drift | None:
-    """The difference in the tags of two classes outside a union.
+    """Return the difference between the tags of two classes outside a union, or None.
 
     A map can be read without a tag, and with an unknown one.
     """
@@ -273,7 +269,7 @@ def _unexpected(name: str) -> Effect:
 
 
 def _about(forward: Fit, backward: Fit) -> str:
-    """Explain the effect of a changed type to the person who changes it."""
+    """Describe the effect of a type change, with advice for the developer."""
     if forward is backward is Fit.NONE:
         return "neither version reads what the other sends; add a new field instead"
     if forward is Fit.NONE:

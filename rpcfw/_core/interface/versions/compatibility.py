@@ -1,8 +1,8 @@
-"""Comparing two versions of an interface: what changed, and whether old and new sides still understand each other.
+"""Compares two versions of an interface, and reports the changes and whether they are backward compatible.
 
-Only schemas are compared, so one side may be a stored file. A change is safe only in both directions: old clients with
-new servers and new clients with old servers, since both exist during a deployment. What a connected client and server
-can exchange is decided in `agreement`.
+Only schemas are compared, so one version can come from a file. A change is safe only if old clients work with new
+servers and new clients work with old servers, because both occur during a rolling deployment. `agreement` handles the
+comparison between a connected client and server.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from rpcfw._core.interface.versions.drift import Drift
 from rpcfw._core.interface.versions.members import Owner
 
 _MAX_USERS: Final = 5
-"""Number of methods to name for a message that they all use."""
+"""The maximum number of methods to list for a changed message type."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Change:
-    """One difference between two versions.
+    """A difference between two versions of an interface.
 
     Attributes:
-        path: what changed: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
-        kind: the kind of change in a few words, such as "parameter added".
-        breaking: whether messages that are sent today fail between an old and a new side.
-        message: the path, what changed, its effect, and how to fix it.
-        warning: whether something else is lost or refused, such as a value that only the new side knows.
+        path: The changed item, such as ``shop.Orders.place.coupon``, or ``Order.price`` for a message field.
+        kind: A short label for the change, such as "parameter added".
+        breaking: Whether existing messages fail between old and new peers.
+        message: A description of the change, including its path, its effect and a fix.
+        warning: Whether other data can be lost or rejected, such as a value that only the new version knows.
     """
 
     path: str
@@ -40,11 +40,11 @@ class Change:
 
 
 def compare(old: Schema, new: Schema) -> list[Change]:
-    """List the changes between two versions of a service (or of a single type), in the order of the interface.
+    """List the changes between two versions of a service or type, in declaration order.
 
     Args:
-        old: the result of `service_schema` (or `schema_of`) for the old version.
-        new: the same for the new version.
+        old: The old version's schema, from `service_schema` or `schema_of`.
+        new: The new version's schema.
     """
     definitions = old["definitions"], new["definitions"]
     if "type" in old:

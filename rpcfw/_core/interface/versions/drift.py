@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 
 class Fit(enum.IntEnum):
-    """How much of what one side may send the other side can read."""
+    """How many of a writer's possible values a reader can decode."""
 
     NONE = 0
     SOME = 1
@@ -22,12 +22,12 @@ class Fit(enum.IntEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Effect:
-    """The effect on the messages that one side writes and the other reads.
+    """The effect of a change on messages in one direction.
 
     Attributes:
-        fit: how many of them can be read.
-        text: why not all, with ``{writer}`` and ``{reader}`` in place of the two sides.
-        value: the refused value as errors show it, if it is a single one.
+        fit: How many of the messages can be read.
+        text: The reason why some cannot be read, with ``{writer}`` and ``{reader}`` placeholders.
+        value: The rejected value as it appears in error messages, if it is a single value.
     """
 
     fit: Fit = Fit.ALL
@@ -42,15 +42,15 @@ Level = Literal["safe", "warning", "breaking"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Drift:
-    """One difference.
+    """A difference between two versions of an interface.
 
     Attributes:
-        path: what differs: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
-        kind: the kind of change in a few words, such as "field added".
-        text: the change from the old to the new version, its effect, and how to fix it.
-        forward: the effect on messages from the old version to the new one.
-        backward: the effect on messages from the new version to the old one.
-        at_least: the minimum level, for changes that lose a value without an error.
+        path: The changed item, such as ``shop.Orders.place.coupon``, or ``Order.price`` for a message field.
+        kind: A short label for the change, such as "field added".
+        text: A description of the change, its effect and a fix.
+        forward: The effect on messages from the old version to the new one.
+        backward: The effect on messages from the new version to the old one.
+        at_least: The minimum severity, for changes that silently lose data.
     """
 
     path: str
@@ -62,7 +62,7 @@ class Drift:
 
     @property
     def level(self) -> Level:
-        """Breaking if messages that are sent today fail. A warning if only new kinds of messages can fail."""
+        """The severity: "breaking" if existing messages fail, or "warning" if only new kinds of messages can fail."""
         if self.forward.fit is not Fit.ALL or self.backward.fit is Fit.NONE or self.at_least == "breaking":
             return "breaking"
         return "warning" if self.backward.fit is Fit.SOME else self.at_least

@@ -1,7 +1,7 @@
-"""Comparing the fields of a class, or the parameters of a method, between two versions.
+"""Compares the fields of a class, or the parameters of a method, between two versions.
 
-Both are sent as a map with names, except for classes that are sent as an array: their fields go by position. The types
-of members that exist in both versions are compared in `comparison`.
+Members are matched by name, except in classes that are sent as arrays, where they are matched by position. `comparison`
+compares the types of the members that exist in both versions.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Owner:
-    """The method or class to which the members belong.
+    """The method or class that the compared members belong to.
 
     Attributes:
-        path: its name, which precedes the names of its members.
-        noun: what a member is called.
-        closed: whether the old and the new version refuse unknown members.
+        path: Its name, used as a prefix for member names.
+        noun: The word to use for a member in messages.
+        closed: Whether the old and the new version reject unknown members.
     """
 
     path: str
@@ -52,7 +52,7 @@ def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
 def drifts_of_members(
     members: SortedOut, owner: Owner, definitions: tuple[Definitions, Definitions]
 ) -> Iterator[Drift]:
-    """The members that were added or removed, and changed defaults. Types are not compared."""
+    """Yield the added and removed members, and changed defaults. Types are not compared."""
     both, gone, come = members
     renamed = _renamed(gone, come, definitions)
     names_before = {new: old for old, new in renamed.items()}
@@ -65,7 +65,7 @@ def drifts_of_members(
 
 
 def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: Schema) -> list[Drift]:
-    """The differences in the names of fields that are sent by position."""
+    """Return the differences in the names of fields that are sent by position."""
     names = [[field["name"] for field in version["fields"]] for version in (old, new)]
     moved = [(was["name"], now["name"]) for was, now in pairs if was["name"] != now["name"]]
     if not any(was in names[1] or now in names[0] for was, now in moved):
@@ -90,7 +90,7 @@ def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: S
 def _renamed(
     gone: Sequence[Schema], come: Sequence[Schema], definitions: tuple[Definitions, Definitions]
 ) -> dict[str, str]:
-    """Guess renamed members: those of the same type of which one was removed and the other added."""
+    """Guess which members were renamed, by pairing removed and added members of the same type."""
     candidates: dict[str, list[str]] = {}
     for member in reversed(come):
         candidates.setdefault(spell(member["type"], definitions[1]), []).append(member["name"])

@@ -1,4 +1,4 @@
-"""Which values of one declared type can be read as another one. These are the rules of the codecs."""
+"""The codecs' rules for decoding a value of one declared type as another type."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _ARRAYS: Final = ("array", "set", "tuple")
 
 
 def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
-    """How many of a writer's values a reader accepts, if the kinds of the two types differ.
+    """Return how many of a writer's values a reader accepts, for two types of different kinds.
 
     The contents of containers are not compared: a dict may have the fields of a class, and a list the length of a
     tuple.
@@ -42,7 +42,7 @@ def _fit(writer: str, reader: str) -> Fit:
 
 
 def _kinds_of(schema: Schema, definitions: Definitions) -> set[str]:
-    """The kinds of the values on the wire. An enum may have several."""
+    """Return the kinds of value that a type has on the wire. An enum can have several."""
     if schema["kind"] == "enum":
         return {type(value).__name__ for value in schema["values"]}
     if schema["kind"] == "ref":
