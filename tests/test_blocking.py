@@ -271,7 +271,7 @@ def test_closing_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(
     async def close() -> None:
         client.close()
 
-    with pytest.raises(rpcfw.RpcError, match="would wait for itself"):
+    with pytest.raises(rpcfw.RpcError, match="would deadlock"):
         client.run(close)
     assert client.stub(Shelf).add(1) == 2
 
@@ -291,7 +291,7 @@ def test_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(client: rpc
     async def call() -> None:
         client.stub(Shelf).add(1)
 
-    with pytest.raises(rpcfw.RpcError, match="would wait for itself"):
+    with pytest.raises(rpcfw.RpcError, match="would deadlock"):
         client.run(call)
 
 

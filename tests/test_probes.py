@@ -76,7 +76,7 @@ async def test_before_it_listens_and_while_it_drains_it_lives_and_is_not_ready()
     async with Probes(server, ANYWHERE) as probes:
         status, text = await ask(probes, "/readyz")
         assert status == 503
-        assert "[-]listening failed: the server does not listen yet" in text
+        assert "[-]listening failed: the server is not listening yet" in text
         async with server:
             server.before_drain(leave)
             assert (await ask(probes, "/readyz"))[0] == 200

@@ -250,9 +250,9 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         (["shop.Orders.get", "[7"], "'[7' is not JSON"),
         (["shop.Orders.get", "[7]", "color=red"], "'[7]' is not key=value"),
         (["shop.Orders.get", "[7]", "--args", "{}"], "--args and '[7]' both give the arguments"),
-        (["shop.Orders.place", 'item={"sku": "x", "sku": "y"}'], "'sku' is there twice; keep one of them"),
+        (["shop.Orders.place", 'item={"sku": "x", "sku": "y"}'], "'sku' appears twice; keep one of them"),
         (["shop.Orders.place", "item={“sku”: 1}"], '“ is a typographic quote, write "'),
-        (["shop.Orders.get", "--args", '{"order_id": 1, "order_id": 2}'], "'order_id' is there twice"),
+        (["shop.Orders.get", "--args", '{"order_id": 1, "order_id": 2}'], "'order_id' appears twice"),
         (
             ["shop.Orders.kinds", "note=\udcfc"],
             "'note=\\udcfc' is not UTF-8; set terminal and locale to UTF-8",

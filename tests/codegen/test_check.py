@@ -150,7 +150,7 @@ def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
         ("nowhere", "^nowhere: no module named 'nowhere'"),
         ("nowhere.json", "^nowhere.json: No such file"),
         ("broken.json", "^broken.json: not JSON"),
-        ("other.json", "^other.json: JSON, but no schema of services"),
+        ("other.json", "^other.json: valid JSON, but not a service schema"),
         ("empty", "^empty: empty declares no interface"),
         ("twice", "^twice: twice: a.Orders and b.Orders both declare the service 'shop.Orders'"),
         ("wrong", r"^wrong: Bad\.get, parameter 'x': the annotation is missing"),

@@ -78,7 +78,7 @@ async def test_a_middleware_that_gives_no_result_back_is_told_at_the_first_call(
         assert await numbers.maybe(there=False) is None
         for call in (numbers.one(), numbers.maybe(there=True), anext(numbers.stream())):
             with pytest.raises(
-                TypeError, match=r"the middleware lossy gives no result back: write `return await"
+                TypeError, match=r"the middleware lossy does not return the result: write `return await"
             ):
                 await call
 
@@ -86,7 +86,7 @@ async def test_a_middleware_that_gives_no_result_back_is_told_at_the_first_call(
 async def test_a_server_tells_it_too():
     async with in_memory(Numbers(), middleware=[lossy]) as client:
         await client.stub(Numbers).nothing()
-        with pytest.raises(rpcfw.RpcError, match="the middleware lossy gives no result back"):
+        with pytest.raises(rpcfw.RpcError, match="the middleware lossy does not return the result"):
             await client.stub(Numbers).one()
 
 
@@ -97,7 +97,7 @@ def test_a_plain_function_that_returns_nothing_is_told_when_it_is_built():
 
         return logged
 
-    with pytest.raises(TypeError, match=r"plain gives no result back: write `return handler\(call\)`"):
+    with pytest.raises(TypeError, match=r"plain does not return the result: write `return handler\(call\)`"):
         rpcfw.connect("mem://x", middleware=[plain])
 
 

@@ -116,5 +116,5 @@ def test_retries_for_some_calls_only_do_not_cost_the_others_theirs() -> None:
 
 
 def test_a_number_of_attempts_is_told_as_what_to_write() -> None:
-    with pytest.raises(TypeError, match=r"retry=5 is not an object of the class Retry: write Retry\(5\)"):
+    with pytest.raises(TypeError, match=r"retry=5 is not an instance of Retry: write Retry\(5\)"):
         rpcfw.blocking.connect("mem://x", retry=5)  # type: ignore[arg-type]

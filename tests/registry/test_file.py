@@ -167,7 +167,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
             '[services]\n* = ["tcp://x:1"]\n',
             'line 2: Invalid statement; quote the name: "*" = ["tcp://x:1"]',
         ),
-        ("s.json", '{"services": {\n"a": [],\n"a": []}}', "line 3: 'a' is there twice; keep one of them"),
+        ("s.json", '{"services": {\n"a": [],\n"a": []}}', "line 3: 'a' appears twice; keep one of them"),
         ("s.toml", '[services]\n"a" = []\n"a " = []\n', "a: it is listed twice; keep one of them"),
         ("s.toml", "[Services]\n", "line 1: 'Services' is not known here; 'services' is"),
         ("s.toml", "format = 2\n[services]\n", "line 1: written by a newer rpcfw: its format is 2"),

@@ -143,7 +143,7 @@ def test_what_a_server_announces_on_the_network_has_not_changed() -> None:
 
 
 def test_a_schema_file_without_services_is_refused():
-    with pytest.raises(SchemaFileError, match="it holds no service"):
+    with pytest.raises(SchemaFileError, match="the file contains no services"):
         read_schemas(b"[]")
 
 

@@ -59,7 +59,7 @@ async def test_a_missing_file_and_a_bad_name_are_told(storage: Storage) -> None:
         with pytest.raises(FileNotFoundError):
             await use("log")
         for name in ("", "../log", ".log", "a/b", "a" * 201):
-            with pytest.raises(ValueError, match="cannot name a file"):
+            with pytest.raises(ValueError, match="is not a valid file name"):
                 await use(name)
     assert await storage.list_files() == []
 
@@ -100,19 +100,19 @@ async def test_a_directory_keeps_its_files_for_the_next_process(tmp_path: Path) 
         await files.replace("state", b"whole")
         assert await files.read("state") == b"whole"
     await files.close()
-    with pytest.raises(ValueError, match="is closed; make another one"):
+    with pytest.raises(ValueError, match="is closed; create a new one"):
         await files.read("state")
 
 
 async def test_a_file_in_place_of_the_directory_is_named(tmp_path: Path) -> None:
     (tmp_path / "log").touch()
-    with pytest.raises(NotADirectoryError, match=r"a storage needs a directory, and this is a file: .*log"):
+    with pytest.raises(NotADirectoryError, match=r"the storage path is a file, not a directory: .*log"):
         FileStorage(tmp_path / "log")
 
 
 async def test_a_directory_belongs_to_one_storage_at_a_time(tmp_path: Path) -> None:
     async with FileStorage(tmp_path) as files:
-        with pytest.raises(BlockingIOError, match="give each one its own"):
+        with pytest.raises(BlockingIOError, match="is using this directory"):
             FileStorage(tmp_path)
         await files.append("log", b"x")
     async with FileStorage(tmp_path) as files:

@@ -174,7 +174,7 @@ async def test_the_wait_that_a_redirect_hints_at_holds_where_its_node_cannot_be_
 async def test_two_that_name_each_other_are_asked_a_few_times() -> None:
     async with Group("a", "b") as group, group.connect(retry=Retry(1)) as client:
         group.leaders = {"a": "b", "b": "a"}
-        with pytest.raises(Redirect, match=r"ask mem://a \(not followed: it was sent on 5 times\)") as caught:
+        with pytest.raises(Redirect, match=r"try mem://a \(not followed: it was sent on 5 times\)") as caught:
             await client.stub(Ledger).add(1)
         assert group.asked == ["a", "b"] * 3
         assert (caught.value.to, caught.value.executed, caught.value.code) == (
@@ -216,7 +216,7 @@ async def test_a_redirect_of_another_service_is_not_taken_for_ones_own() -> None
         outer.connect() as client,
         inner.connect(retry=None) as outer.client,
     ):
-        with pytest.raises(RpcError, match="ask mem://b") as caught:
+        with pytest.raises(RpcError, match="try mem://b") as caught:
             await client.stub(Ledger).relay()
         assert not isinstance(caught.value, Redirect)
         assert caught.value.executed is True

@@ -118,14 +118,12 @@ def test_a_marker_of_a_class_holds_for_methods_without_one_of_that_kind():
 
 
 def test_a_marker_above_the_service_decorator_is_refused_as_it_comes_too_late():
-    with pytest.raises(
-        rpcfw.InterfaceError, match=r"stands above @rpcfw.service.*Orders by then; put it below"
-    ):
+    with pytest.raises(rpcfw.InterfaceError, match=r"must be placed below @rpcfw.service on .*Orders"):
         audited(Orders)
 
 
 def test_a_marker_above_what_takes_none_is_refused():
-    with pytest.raises(rpcfw.InterfaceError, match="put it above a method or a class"):
+    with pytest.raises(rpcfw.InterfaceError, match="apply it to a method or a class"):
         audited(7)  # type: ignore[type-var]
 
 
@@ -395,9 +393,7 @@ class Delegating(Counting):
 
 @pytest.mark.parametrize("cls", [Wrapped, Partial, Bound, Overriding, Delegating])
 def test_a_server_refuses_an_assigned_method_that_would_lose_a_rule(cls):
-    with pytest.raises(
-        rpcfw.InterfaceError, match=r"count is made from a function with @requires\('admin'\)"
-    ):
+    with pytest.raises(rpcfw.InterfaceError, match=r"count wraps a function with @requires\('admin'\)"):
         rpcfw.serve(cls(), middleware=[Login(lambda call: Principal("eve"))])
 
 
@@ -575,7 +571,7 @@ def test_an_assigned_method_is_checked_wherever_it_keeps_the_function(decorator)
     class Shop(Counting):
         count = decorator(Counting._count)
 
-    with pytest.raises(rpcfw.InterfaceError, match="count is made from a function with"):
+    with pytest.raises(rpcfw.InterfaceError, match="count wraps a function with"):
         served_markers(Shop)
 
 

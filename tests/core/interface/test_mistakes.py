@@ -19,7 +19,7 @@ MISTAKES = {
             async def get(self, order_id) -> Order: ...
         """,
         "Shop.get, parameter 'order_id': the annotation is missing; write its type, as in `order_id: int`, "
-        "or put @rpcfw.local above what is not remote",
+        "or use @rpcfw.local if the method is not remote",
     ),
     "a result without annotation": (
         """
@@ -53,7 +53,7 @@ MISTAKES = {
         class Shop:
             async def get() -> Order: ...
         """,
-        "Shop.get: the parameter `self` is missing; add it, or put @rpcfw.local above what is not remote",
+        "Shop.get: the parameter `self` is missing; add it, or use @rpcfw.local if the method is not remote",
     ),
     "a field inside a field that cannot be serialized": (
         """
@@ -86,7 +86,7 @@ MISTAKES = {
             @method(name="get")
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: the name 'get' is already that of get; give one another with name=",
+        "Shop.fetch: the name 'get' is already used by get; rename one with name=",
     ),
     "a method's name that is no identifier": (
         """
@@ -112,7 +112,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> None: ...
         """,
-        "Shop: version='' must be a text such as '1.0'",
+        "Shop: version='' must be a string such as '1.0'",
     ),
     "an annotation that names what is not defined": (
         """
@@ -150,7 +150,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, basket: 3) -> None: ...
         """,
-        "Shop.fetch, parameter 'basket': 3 cannot be serialized; use a type that is data: a dataclass, str, "
+        "Shop.fetch, parameter 'basket': 3 cannot be serialized; use a data type: a dataclass, str, "
         "int, list[...] and so on",
     ),
     "None as the default of an int": (
@@ -168,8 +168,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, limit: int = "3") -> None: ...
         """,
-        "Shop.fetch, parameter 'limit': the default '3' does not fit the declared type; change one of "
-        "the two",
+        "Shop.fetch, parameter 'limit': the default '3' does not fit the declared type; change the default or the type",
     ),
     "None as the default of an int field": (
         """
@@ -246,8 +245,8 @@ MISTAKES = {
             @method(raises=[Exception])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists Exception, which says nothing that a caller could handle; list the "
-        "classes of your own, undeclared errors arrive as RpcError",
+        "Shop.fetch: raises lists Exception, which is too general; list your own exception classes (undeclared "
+        "errors are received as RpcError)",
     ),
     "raises RpcError": (
         """
@@ -256,15 +255,15 @@ MISTAKES = {
             @method(raises=[RpcError])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists RpcError, which says nothing that a caller could handle; list the "
-        "classes of your own, undeclared errors arrive as RpcError",
+        "Shop.fetch: raises lists RpcError, which is too general; list your own exception classes (undeclared "
+        "errors are received as RpcError)",
     ),
     "service above a function": (
         """
         @service
         def fetch(sku: str) -> int: ...
         """,
-        "@rpcfw.service stands above fetch, which is not a class; put it above a class with this as a method",
+        "@rpcfw.service was applied to fetch, which is not a class; apply it to a class that has this method",
     ),
     "raises the end of an iteration": (
         """
@@ -285,7 +284,7 @@ MISTAKES = {
             @method(raises=[Gone])
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: raises lists Gone, whose own __init__ cannot be called on the other side; make it "
+        "Shop.fetch: raises lists Gone, whose custom __init__ cannot be called by the client; make it "
         "a subclass of rpcfw.ServiceError with annotated fields",
     ),
     "raises an error with a field that cannot be serialized": (
@@ -316,7 +315,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, a: AsyncIterator[int], b: AsyncIterable[str]) -> None: ...
         """,
-        "Shop.fetch: the parameters 'a' and 'b' both stream, but a call carries one stream in; merge "
+        "Shop.fetch: the parameters 'a' and 'b' are both streams, but a method can take only one; merge "
         "them into one stream of a union",
     ),
     "async def of a stream without a yield": (
@@ -336,7 +335,7 @@ MISTAKES = {
             async def watch(self) -> int:
                 yield 1
         """,
-        "Shop.watch: it has a yield, so it streams; write `async def` and annotate it `-> "
+        "Shop.watch: a method that contains `yield` returns a stream; write `async def` and annotate it `-> "
         "AsyncIterator[...]`",
     ),
     "a generator that is not asynchronous": (
@@ -346,7 +345,7 @@ MISTAKES = {
             def watch(self) -> Iterator[int]:
                 yield 1
         """,
-        "Shop.watch: it has a yield, so it streams; write `async def` and annotate it `-> "
+        "Shop.watch: a method that contains `yield` returns a stream; write `async def` and annotate it `-> "
         "AsyncIterator[...]`",
     ),
     "an Iterable": (
@@ -572,7 +571,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, id: dict[tuple[int, int], str]) -> None: ...
         """,
-        "Shop.fetch, parameter 'id': tuple[int, int] cannot be the key of a dict, which is a single "
+        "Shop.fetch, parameter 'id': tuple[int, int] cannot be the key of a dict: a key must be a single "
         "value such as str or int; use a list of pairs",
     ),
     "a set of what has no hash": (
@@ -581,7 +580,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, id: set[Order]) -> None: ...
         """,
-        "Shop.fetch, parameter 'id': set[Order] cannot be made: Order is not hashable; use list, or make "
+        "Shop.fetch, parameter 'id': set[Order] is invalid: Order is not hashable; use list, or make "
         "the class frozen",
     ),
     "a function": (
@@ -603,7 +602,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Page: ...
         """,
-        "Shop.fetch: in the result: Page.items[]: T cannot be serialized; it has no value yet; bind it where "
+        "Shop.fetch: in the result: Page.items[]: T cannot be serialized; the type variable is unbound; bind it where "
         "its class is used, as in Page[Order]",
     ),
     "a service as a parameter": (
@@ -615,7 +614,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, b: Other) -> None: ...
         """,
-        "Shop.fetch, parameter 'b': declared_0.Other cannot be serialized; a service is called, not sent; send "
+        "Shop.fetch, parameter 'b': declared_0.Other cannot be serialized; a service cannot be passed as a value; send "
         "a name or an address instead",
     ),
     "Self": (
@@ -624,7 +623,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Self: ...
         """,
-        "Shop.fetch: in the result: Self cannot be serialized; write the class by its name",
+        "Shop.fetch: in the result: Self cannot be serialized; use the name of the class",
     ),
     "a class that is no message": (
         """
@@ -687,7 +686,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> typing.NoReturn: ...
         """,
-        "Shop.fetch: in the result: NoReturn cannot be serialized; use a type that is data: a dataclass, str, "
+        "Shop.fetch: in the result: NoReturn cannot be serialized; use a data type: a dataclass, str, "
         "int, list[...] and so on",
     ),
     "an exception as a parameter": (
@@ -696,8 +695,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Exception) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Exception cannot be serialized; list it in raises=[...] where it is an "
-        "error, or send its text as str",
+        "Shop.fetch, parameter 'e': Exception cannot be serialized; list it in raises=[...] to raise it, or "
+        "send its message as str",
     ),
     "a deque": (
         """
@@ -735,7 +734,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Rows[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Rows contains itself with other arguments each time, and so never ends; "
+        "Shop.fetch, parameter 'e': Rows contains itself with other arguments each time, so it expands infinitely; "
         "use the same arguments inside",
     ),
     "a class without an end": (
@@ -749,7 +748,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Page[int]) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': Page contains itself with other arguments each time, and so never ends; "
+        "Shop.fetch, parameter 'e': Page contains itself with other arguments each time, so it expands infinitely; "
         "use the same arguments inside",
     ),
     "a union of Structs of two layouts": (
@@ -760,8 +759,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: A | B) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': A and B are Structs of which some are array_like; make all of them "
-        "so, or none",
+        "Shop.fetch, parameter 'e': A and B are Structs, but only some are array_like; set array_like on all or none",
     ),
     "a complex number": (
         """
@@ -839,7 +837,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: Literal["a", "b"] = "c") -> None: ...
         """,
-        "Shop.fetch, parameter 'e': the default 'c' does not fit the declared type; change one of the two",
+        "Shop.fetch, parameter 'e': the default 'c' does not fit the declared type; change the default or the type",
     ),
     "True as the default of an int": (
         """
@@ -847,7 +845,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: int = True) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': the default True does not fit the declared type; change one of the two",
+        "Shop.fetch, parameter 'e': the default True does not fit the declared type; change the default or the type",
     ),
     "a number as the default of a list": (
         """
@@ -855,7 +853,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, e: list[int] = 3) -> None: ...
         """,
-        "Shop.fetch, parameter 'e': the default 3 does not fit the declared type; change one of the two",
+        "Shop.fetch, parameter 'e': the default 3 does not fit the declared type; change the default or the type",
     ),
     "an option on what takes none": (
         """
@@ -876,7 +874,7 @@ def test_a_mistake_is_told_with_its_place_and_its_fix(declare: Declare, source: 
 
 
 def test_a_service_cannot_be_declared_on_a_function(declare: Declare) -> None:
-    with pytest.raises(InterfaceError, match=r"which is not a class; put it above a class"):
+    with pytest.raises(InterfaceError, match=r"which is not a class; apply it to a class"):
         declare("@service('greeter')\ndef greet(name: str) -> str: ...")
 
 
@@ -940,9 +938,7 @@ def test_a_class_that_was_refused_is_not_a_service() -> None:
 
 @pytest.mark.parametrize("name", ["service", "with_options"])
 def test_a_method_may_not_have_the_name_of_what_every_stub_has(declare: Declare, name: str) -> None:
-    with pytest.raises(
-        InterfaceError, match=rf"every stub has an attribute '{name}' itself; rename the method"
-    ):
+    with pytest.raises(InterfaceError, match=rf"the name '{name}' is reserved by stubs; rename the method"):
         declare(f"""
         @service
         class Shop:

@@ -353,7 +353,9 @@ def test_a_default_of_another_family_is_refused(declared: Any, default: Any) -> 
         "Order", [("id", declared, dataclasses.field(default_factory=type(default)))]
     )
     cls.__dataclass_fields__["id"].default = default
-    with pytest.raises(InterfaceError, match="does not fit the declared type; change one of the two"):
+    with pytest.raises(
+        InterfaceError, match="does not fit the declared type; change the default or the type"
+    ):
         schema_of(cls)
 
 

@@ -55,8 +55,8 @@ def test_a_text_cut_off_within_a_character_is_refused() -> None:
         ("[1,\n]", "; leave out the comma before ]$"),
         ("```json\n{}\n```", "; leave out the lines with ```, which are Markdown$"),
         ("// all\n{}", "; leave out the comment$"),
-        ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: 'a' is there twice; keep one of them$"),
-        ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' is there twice"),
+        ('{"a": 1,\n"b": {"c": 2},\n"a": 3}', "^line 3: 'a' appears twice; keep one of them$"),
+        ('{"a": {"b": 1, "c": 1},\n"d": {"b": 1, "b": 3}}', "^'b' appears twice"),
         ("[" * 100_000, "values are nested too deeply"),
     ],
 )

@@ -77,7 +77,7 @@ def test_a_command_says_in_a_line_what_is_wrong(words, message, capsys, monkeypa
         ("n4 log n1=tcp://h:1 n2=tcp://h:2", "'n4' is none of the servers n1, n2"),
         ("tcp://h:3 log tcp://h:1 tcp://h:2", "'tcp://h:3' is none of the servers tcp://h:1, tcp://h:2"),
         ("n1 log n1=h:1", "'h:1' is not an endpoint: start it with one of tcp://"),
-        ("n1 log n1=tcp://h:1,h:2", "several addresses are one URL as static://HOST:PORT,HOST:PORT"),
+        ("n1 log n1=tcp://h:1,h:2", "for several addresses, use static://HOST:PORT,HOST:PORT"),
         ("n1 log n1=tcp://h:0", "'tcp://h:0' has no port that others could call"),
         (
             "n1 log n1=tcp://h:1 --token-file missing",
