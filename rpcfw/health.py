@@ -55,7 +55,7 @@ class Health:
         """
         status = self.status(service)
         if status is Status.SERVICE_UNKNOWN:
-            raise RpcError(Code.NOT_FOUND, f"there is no service {service!r} here; there are {self._known()}")
+            raise RpcError(Code.NOT_FOUND, f"there is no service {service!r}; available: {self._known()}")
         return status
 
     async def watch(self, service: str = "") -> AsyncIterator[Status]:
@@ -104,7 +104,7 @@ class Health:
         if status not in (Status.SERVING, Status.NOT_SERVING):
             raise ValueError(f"status={status!r} must be Status.SERVING or Status.NOT_SERVING")
         if service and service not in self._statuses:
-            raise KeyError(f"there is no service {service!r} on this server; there are {self._known()}")
+            raise KeyError(f"there is no service {service!r} on this server; available: {self._known()}")
         for name in [service] if service else [*self._statuses]:
             self._statuses[name] = Status(status)
         self._changed.notify()

@@ -60,9 +60,7 @@ async def test_a_server_without_services_is_well(place: Place) -> None:
 
 async def test_asking_about_a_service_that_is_not_there_names_those_that_are(place: Place) -> None:
     server = await place.serve(Orders(), Stock())
-    with pytest.raises(
-        rpcfw.RpcError, match=r"no service 'shop\.Tea' here; there are shop\.Orders, shop\.Stock"
-    ):
+    with pytest.raises(rpcfw.RpcError, match=r"no service 'shop\.Tea'; available: shop\.Orders, shop\.Stock"):
         await place.connect(server).stub(Health).check("shop.Tea")
     with pytest.raises(rpcfw.RpcError) as caught:
         await place.connect(server).stub(Health).check("rpcfw.Health")
@@ -71,7 +69,7 @@ async def test_asking_about_a_service_that_is_not_there_names_those_that_are(pla
 
 async def test_what_is_set_must_be_a_service_and_a_status_of_its_own() -> None:
     health = Health(["shop.Orders"])
-    with pytest.raises(KeyError, match=r"no service 'shop\.Tea' on this server; there are shop\.Orders"):
+    with pytest.raises(KeyError, match=r"no service 'shop\.Tea' on this server; available: shop\.Orders"):
         health.set("shop.Tea", Status.SERVING)
     with pytest.raises(ValueError, match=r"must be Status\.SERVING or Status\.NOT_SERVING"):
         health.set("shop.Orders", Status.SERVICE_UNKNOWN)

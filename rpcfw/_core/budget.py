@@ -9,10 +9,10 @@ from __future__ import annotations
 LARGE_BYTES = 64 * 1024
 """Bodies of at least this size get buffers of their own."""
 
-_TRUSTED_FOLD = 8
-_MOST_TRUSTED_BYTES = 2 * 1024 * 1024
-_MOST_EARNED_BYTES = 4 * 1024 * 1024
-_EARLY_PART = 4
+_PREALLOCATION_FACTOR = 8
+_MAX_PREALLOCATED_BYTES = 2 * 1024 * 1024
+_MAX_ALLOWANCE_BYTES = 4 * 1024 * 1024
+_PREALLOCATION_DIVISOR = 4
 """At most a quarter of the budget can be preallocated, so that stalled peers cannot exhaust it."""
 
 
@@ -38,7 +38,7 @@ class Budget:
 
     def take_early(self, size: int) -> bool:
         """Reserve memory for data yet to arrive. Return False if usage would exceed a quarter of the limit."""
-        return self.used + size <= self.limit // _EARLY_PART and self.take(size)
+        return self.used + size <= self.limit // _PREALLOCATION_DIVISOR and self.take(size)
 
     def give(self, size: int) -> None:
         """Release `size` reserved bytes."""
@@ -72,9 +72,9 @@ class EarlyMemory:
             size: The size of the body.
             arrived: The number of bytes of the body received so far.
         """
-        if not LARGE_BYTES <= size <= _MOST_TRUSTED_BYTES:
+        if not LARGE_BYTES <= size <= _MAX_PREALLOCATED_BYTES:
             return False
-        earned = max(_TRUSTED_FOLD * arrived, min(self._earned, _MOST_EARNED_BYTES))
+        earned = max(_PREALLOCATION_FACTOR * arrived, min(self._earned, _MAX_ALLOWANCE_BYTES))
         if self.taken + size > earned or not self._budget.take_early(size):
             return False
         self.taken += size
@@ -91,4 +91,4 @@ class EarlyMemory:
         Return True if the message was large and the allowance now covers any body that can be preallocated.
         """
         self._earned += size
-        return size >= LARGE_BYTES and self._earned >= _MOST_TRUSTED_BYTES
+        return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

@@ -259,11 +259,11 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
         if returns_nothing(handler):
             if not inspect.iscoroutinefunction(handler):
                 raise TypeError(f"{_no_result(name)}: write `return handler(call)`")
-            handler = _watched(wrap, below, name)
+            handler = _with_result_check(wrap, below, name)
     return handler
 
 
-def _watched(wrap: Middleware, handler: Handler, name: str) -> Handler:
+def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler:
     """Wrap a middleware whose handler never returns a value, to detect discarded results.
 
     Returning nothing is correct for methods that return None. Other calls fail with a TypeError that suggests a fix.

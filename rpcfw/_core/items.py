@@ -46,11 +46,11 @@ class Items(AsyncGenerator[Any, None]):
         batches: The source of the batches. Closing this iterator also closes the source.
     """
 
-    __slots__ = ("_at_hand", "_batches", "_over")
+    __slots__ = ("_batches", "_buffered", "_over")
 
     def __init__(self, batches: Batches) -> None:
         self._batches = batches
-        self._at_hand: deque[Any] = deque()
+        self._buffered: deque[Any] = deque()
         self._over = False
 
     @property
@@ -62,14 +62,14 @@ class Items(AsyncGenerator[Any, None]):
         return self
 
     async def __anext__(self) -> Any:
-        at_hand = self._at_hand
-        if at_hand:
-            return at_hand.popleft()
+        buffered = self._buffered
+        if buffered:
+            return buffered.popleft()
         try:
             while True:
-                at_hand += await self._batches.__anext__()
-                if at_hand:  # another task may have taken them
-                    return at_hand.popleft()
+                buffered += await self._batches.__anext__()
+                if buffered:  # another task may have taken them
+                    return buffered.popleft()
         except asyncio.CancelledError:
             self._interrupted()
             del self  # otherwise the traceback would keep the stream alive after its reader has dropped it
@@ -85,7 +85,7 @@ class Items(AsyncGenerator[Any, None]):
     async def aclose(self) -> None:
         """End the stream. Items that were not read are lost."""
         self._over = True
-        self._at_hand.clear()
+        self._buffered.clear()
         await self._batches.aclose()
 
     async def asend(self, value: None) -> Any:
@@ -102,10 +102,10 @@ class Items(AsyncGenerator[Any, None]):
 
         Closing either this object or the returned iterator ends the stream.
         """
-        if not self._at_hand:
+        if not self._buffered:
             return self._batches
-        rest = list(self._at_hand)
-        self._at_hand.clear()
+        rest = list(self._buffered)
+        self._buffered.clear()
         return _Resumed(rest, self._batches)
 
 

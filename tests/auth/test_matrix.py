@@ -86,7 +86,7 @@ async def test_a_change_is_named_to_who_may_know_it_though_a_stranger_on_the_sam
         assert [await code_of(stub.put("tea")) for _ in range(2)] == ["UNAUTHENTICATED"] * 2
         bobs = rpcfw.with_options(stub, metadata={"authorization": f"Bearer {BOB}"})
         await asyncio.sleep(1)
-        with pytest.raises(rpcfw.RpcError, match="count: the server wants a parameter") as caught:
+        with pytest.raises(rpcfw.RpcError, match="count: the server requires a parameter") as caught:
             await bobs.put("tea")
         assert caught.value.code is rpcfw.Code.FAILED_PRECONDITION
 

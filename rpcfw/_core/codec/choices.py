@@ -8,7 +8,7 @@ from typing import Any, Literal, get_args, get_origin
 
 from rpcfw._core.codec.structure import bare, fields_of, is_union, sort_of
 
-_MOST_SHOWN = 12
+_MAX_SHOWN = 12
 
 
 def choices_at(declared: Any, path: Sequence[str | int]) -> str:
@@ -16,9 +16,9 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
     values = [value for part in types_at(bare(declared), path) for value in _choices(part)]
     if not values:
         return ""
-    shown = [repr(value) for value in values[:_MOST_SHOWN]]
-    if len(values) > _MOST_SHOWN:
-        return f"; it must be one of {', '.join(shown)} and {len(values) - _MOST_SHOWN} more"
+    shown = [repr(value) for value in values[:_MAX_SHOWN]]
+    if len(values) > _MAX_SHOWN:
+        return f"; it must be one of {', '.join(shown)} and {len(values) - _MAX_SHOWN} more"
     return f"; it must be {' or '.join(filter(None, (', '.join(shown[:-1]), shown[-1])))}"
 
 

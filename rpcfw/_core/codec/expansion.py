@@ -21,7 +21,7 @@ from rpcfw._core.codec.structure import AnyInstance, Sort, fields_of, is_union, 
 from rpcfw._core.hints import aliased, annotations_of, class_hints, is_alias, rebuilt, set_annotations
 from rpcfw._core.hints import parts_of as parts_in
 
-_MOST_SPELLED_OUT = 64
+_MAX_EXPANDED_REFERENCES = 64
 """A recursive alias is expanded until its last level would contain this many references to itself."""
 _READ_BY_MSGSPEC: tuple[Sort, ...] = ("dataclass", "struct", "typed dict", "named tuple")
 
@@ -84,7 +84,7 @@ def _levels_of(alias: Any) -> int:
             declared = aliased(declared)
         return sum(map(occurrences, parts_in(declared)))
 
-    return int(math.log(_MOST_SPELLED_OUT, max(occurrences(alias), 2))) or 1
+    return int(math.log(_MAX_EXPANDED_REFERENCES, max(occurrences(alias), 2))) or 1
 
 
 @functools.lru_cache(maxsize=4096)

@@ -148,7 +148,7 @@ def adapter_of(declared: Any) -> Any:
         return TypeAdapter(declared)
     except PydanticUserError as error:
         raise TypeError(
-            f"{declared} contains a pydantic type, so pydantic must read all of it, and cannot: "
+            f"{declared} contains a pydantic type, so pydantic must decode the whole type, but cannot: "
             f"{str(error).splitlines()[0]}; make that part a dataclass or a model"
         ) from error
 

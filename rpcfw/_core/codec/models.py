@@ -14,13 +14,13 @@ from rpcfw._core.codec.unset import marked_name, with_marks
 from rpcfw._core.speedups.choice import records
 
 _MISSING = object()
-_MOST_KNOWN = 4096
+_MAX_CACHED = 4096
 _unconverted: dict[type, tuple[tuple[str, ...], tuple[Any, ...]]] = {}
 """The field names, and the keys for unset fields, of models whose values need no conversion."""
 
 
 def _hook(write_secret: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    @functools.lru_cache(maxsize=_MOST_KNOWN)
+    @functools.lru_cache(maxsize=_MAX_CACHED)
     def packer(cls: Any) -> Callable[[Any], Any]:
         if hasattr(cls, "__pydantic_decorators__"):
             pack = packer_of(cls)
@@ -85,7 +85,7 @@ def _restore_entries(original: Mapping[Any, Any], dumped: dict[Any, Any]) -> dic
     return dumped
 
 
-@functools.lru_cache(maxsize=_MOST_KNOWN)
+@functools.lru_cache(maxsize=_MAX_CACHED)
 def packer_of(model: Any) -> Callable[[Any], Any]:
     """Return a function that converts an instance of a model or its subclass to a map of the model's fields.
 
@@ -104,13 +104,13 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
     }  # in the order of the fields
     groups = [(mode, {name for name in written if written[name] == mode}) for mode in set(written.values())]
     customized = {name for name in written if _custom_mode(model, name) or _is_conditional(model, name)}
-    keeps_more = model.model_config.get("extra") == "allow"
-    if not groups and not keeps_more and len(_unconverted) < _MOST_KNOWN:
+    allows_extra = model.model_config.get("extra") == "allow"
+    if not groups and not allows_extra and len(_unconverted) < _MAX_CACHED:
         _unconverted[model] = tuple(model.model_fields), tuple(map(marked_name, model.model_fields))
 
     def pack(value: Any) -> Any:
         state = value.__dict__
-        if not groups and not keeps_more and state.keys() == as_they_are.keys():
+        if not groups and not allows_extra and state.keys() == as_they_are.keys():
             return state
         packed = {}
         for name in as_they_are:
@@ -123,7 +123,7 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
             unset = names - getattr(value, "__pydantic_fields_set__", names) - customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | serialize(value, mode=mode, include=names - empty.keys(), warnings=not unset)
-        return {**packed, **(value.__pydantic_extra__ or {})} if keeps_more else packed
+        return {**packed, **(value.__pydantic_extra__ or {})} if allows_extra else packed
 
     return pack
 

@@ -55,7 +55,7 @@ _BINARY_HEAD_BYTES = 5
 _EMPTY_BINARY = b"\xc4\x00"
 _ONE_ITEM = b"\x91"
 """The first byte of an array with one item."""
-_UNCHANGING = (str, bytes, int, float, type(None), enum.Enum)
+_IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
 
 
 def size_of(body: Encoded) -> int:
@@ -155,7 +155,7 @@ def plan_of_arguments(
         required: The sentinel that means "no default".
         reveal: Whether to send the values of secrets.
     """
-    if not all(default is required or isinstance(default, _UNCHANGING) for _, _, default in fields):
+    if not all(default is required or isinstance(default, _IMMUTABLE) for _, _, default in fields):
         return _make_arguments_plan(name, fields, required, reveal)
     exactly: tuple[Any, ...] = tuple(
         (field, declared, type(default), default) for field, declared, default in fields
@@ -235,7 +235,7 @@ def _after(
 
 def _default(value: Any) -> Any:
     """Convert a default to a msgspec field. Mutable defaults are copied for each call that uses them."""
-    if isinstance(value, _UNCHANGING):
+    if isinstance(value, _IMMUTABLE):
         return msgspec.field(default=value)
     return msgspec.field(default_factory=lambda: copy.deepcopy(value))
 

@@ -83,8 +83,8 @@ def explain_decoding(
         reported: Any = located
         problems = reported()[:5]
         places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
-        told = zip(places, problems, strict=True)
-        shown = "; ".join(f"{place}, got {_shown(problem['input'])}" for place, problem in told)
+        located_problems = zip(places, problems, strict=True)
+        shown = "; ".join(f"{place}, got {_shown(problem['input'])}" for place, problem in located_problems)
         return MessageError(shown, "; ".join(places))
     cause = error.__cause__
     if (

@@ -48,21 +48,21 @@ def quick_decoder(declared: Any, decode: Callable[[Any], Any]) -> Callable[[Any]
         return decode
     try:
         shape = _shape_of(declared, (), iter(range(_MAX_PLACES)))
-    except (_UnfitError, TypeError):  # not hashable, because of the metadata in an Annotated
+    except (_UnsupportedError, TypeError):  # not hashable, because of the metadata in an Annotated
         return decode
     has_record = shape.cls is not None or (shape.item is not None and shape.item.cls is not None)
     quick: Callable[[Any], Any] = choice.records.Decoder(shape, decode) if has_record else decode
     return quick
 
 
-class _UnfitError(Exception):
+class _UnsupportedError(Exception):
     """The compiled core does not support a type."""
 
 
 def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> Shape:
-    """Return a type's shape. Raises _UnfitError if it is unsupported or annotated, since it may have constraints."""
+    """Return a shape, or raise _UnsupportedError. Annotated types are unsupported: they may have constraints."""
     if next(places, None) is None:
-        raise _UnfitError
+        raise _UnsupportedError
     if declared is None:
         declared = type(None)
     if declared in _SCALARS:
@@ -78,14 +78,14 @@ def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> 
         return Shape(cls=declared, fields=fields)
     if sort_of(declared) == "model":
         return _ModelReader(places).shape_of(declared)
-    raise _UnfitError
+    raise _UnsupportedError
 
 
 def _union_of(parts: list[Shape]) -> Shape:
     scalars, item, record = 0, None, Shape()
     for part in parts:
         if (item and part.item) or (record.cls and part.cls):
-            raise _UnfitError
+            raise _UnsupportedError
         scalars |= part.scalars
         item = item or part.item
         record = record if record.cls else part
@@ -139,19 +139,19 @@ class _ModelReader:
         self._definitions: dict[str, Any] = {}
 
     def shape_of(self, model: Any) -> Shape:
-        """Return the shape of a model. Raises _UnfitError if it is unsupported."""
+        """Return the shape of a model. Raises _UnsupportedError if it is unsupported."""
         from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
         try:
             return self._shape_in(TypeAdapter(model).core_schema, ())
         except (PydanticUserError, ValidationError) as error:  # such as a name that is defined later
-            raise _UnfitError from error
+            raise _UnsupportedError from error
 
     def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
         """Return the shape of a schema. `within` lists the enclosing definitions."""
         kind = _checked(schema)["type"]
         if next(self._places, None) is None:
-            raise _UnfitError
+            raise _UnsupportedError
         if kind in _SAMPLES:
             return Shape(_SCALARS[type(_SAMPLES[kind])])
         if kind == "model":
@@ -166,7 +166,7 @@ class _ModelReader:
         if kind == "definition-ref":
             name = schema["schema_ref"]
             if name in within:
-                raise _UnfitError
+                raise _UnsupportedError
             return self._shape_in(self._definitions[name], (*within, name))
         self._definitions |= {part["ref"]: part for part in schema.get("definitions", ())}
         inner = self._shape_in(schema["schema"], within)
@@ -189,7 +189,7 @@ class _ModelReader:
             or not 0 < len(fields) <= _MAX_FIELDS
             or not attributes.isdisjoint(fields)  # they may be descriptors
         ):
-            raise _UnfitError
+            raise _UnsupportedError
         shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], within)) for name in fields)
         sample = unpack_foreign(cls, _sample_of(Shape(fields=shapes)))
         state = {name: part for name, part in BaseModel.__getstate__(sample).items() if name != "__dict__"}
@@ -197,9 +197,9 @@ class _ModelReader:
 
 
 def _checked(schema: Any) -> Any:
-    """Return the schema if all of its keys are in `_HARMLESS`, and raise _UnfitError otherwise."""
+    """Return the schema if all of its keys are in `_HARMLESS`, and raise _UnsupportedError otherwise."""
     if not schema.keys() <= _HARMLESS.get(schema.get("type"), frozenset()):
-        raise _UnfitError
+        raise _UnsupportedError
     return schema
 
 

@@ -37,7 +37,7 @@ def rules_of(declared: Any) -> Check | None:
     known: list[tuple[Any, Fields]] = []
     classes = _classes_in(declared, known)
     own = _own_rules(declared)
-    if not _leave_out_what_has_no_rules(known):
+    if not _drop_fields_without_rules(known):
         return own
 
     def check(value: Any) -> Any:
@@ -72,7 +72,7 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
     return fields
 
 
-def _leave_out_what_has_no_rules(known: list[tuple[Any, Fields]]) -> bool:
+def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
     """Remove fields without rules, so that large lists without rules are not visited.
 
     Returns False if no rule is left.

@@ -42,7 +42,7 @@ class Scope:
             except NameError as error:
                 raise UnresolvedAnnotation(
                     name,
-                    f"the annotation {_shown(annotation)} names {error.name!r}, which is not known in "
+                    f"the annotation {_shown(annotation)} names {error.name!r}, which is not defined in "
                     f"{file_of(self._module)} when the service is declared; define or import it there",
                 ) from None
             except ImportError as error:

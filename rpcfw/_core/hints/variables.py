@@ -52,7 +52,7 @@ def completed(hint: Any, left_open: Container[Any] = ()) -> Any:
     `left_open`, are left unchanged.
     """
     if isinstance(hint, TypeVar):
-        return hint if hint in left_open else _meaning_of(hint)
+        return hint if hint in left_open else _fallback_type(hint)
     if is_settled(hint):
         return hint
     if isinstance(hint, type) and not isinstance(hint, types.GenericAlias):
@@ -131,7 +131,7 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
     """Bind the variables of a generic type to arguments. The default of a variable may contain earlier variables."""
     bindings: dict[Any, Any] = {}
     for index, parameter in enumerate(parameters):
-        argument = given[index] if index < len(given) else _meaning_of(parameter)
+        argument = given[index] if index < len(given) else _fallback_type(parameter)
         # Python inserts a default without binding it.
         if argument is getattr(parameter, "__default__", parameter):
             argument = substitute(argument, bindings)
@@ -140,7 +140,7 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
     return bindings
 
 
-def _meaning_of(variable: Any) -> Any:
+def _fallback_type(variable: Any) -> Any:
     """Return an unbound variable's default, constraints or bound, or the variable itself if it has none."""
     if getattr(variable, "has_default", bool)():
         found = variable.__default__

@@ -19,7 +19,7 @@ _BOUNDS: Final = ("gt", "ge", "lt", "le")
 _LENGTHS: Final = ("min_length", "max_length")
 _ORDERED: Final = ("int", "float", "decimal", "datetime", "date", "time", "timedelta")
 _SIZED: Final = ("str", "bytes", "array", "set", "map")
-_HELD_BY: Final[Mapping[str, tuple[str, ...]]] = {
+_APPLIES_TO: Final[Mapping[str, tuple[str, ...]]] = {
     **dict.fromkeys(_BOUNDS, _ORDERED),
     "multiple_of": ("int", "float", "decimal"),
     **dict.fromkeys(_LENGTHS, _SIZED),
@@ -27,7 +27,12 @@ _HELD_BY: Final[Mapping[str, tuple[str, ...]]] = {
     "tz": ("datetime", "time"),
 }
 """The kinds of types to which each constraint applies."""
-_BESIDE: Final[Mapping[str, tuple[str, ...]]] = {"gt": ("ge",), "ge": ("gt",), "lt": ("le",), "le": ("lt",)}
+_RELATED_BOUNDS: Final[Mapping[str, tuple[str, ...]]] = {
+    "gt": ("ge",),
+    "ge": ("gt",),
+    "lt": ("le",),
+    "le": ("lt",),
+}
 """Pairs of bounds that limit the same side."""
 
 
@@ -47,7 +52,7 @@ def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:
 
 
 def _constraints_of(item: Any) -> Iterator[tuple[str, Any]]:
-    for name in _HELD_BY:
+    for name in _APPLIES_TO:
         value = getattr(item, name, None)
         if isinstance(value, re.Pattern):
             value = value.pattern
@@ -63,7 +68,7 @@ def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any
     """Add constraints to a type. In a union, only members of a suitable kind get them."""
     if schema["kind"] == "union":
         return {**schema, "members": [constrained(member, constraints) for member in schema["members"]]}
-    held = {name: value for name, value in constraints.items() if schema["kind"] in _HELD_BY[name]}
+    held = {name: value for name, value in constraints.items() if schema["kind"] in _APPLIES_TO[name]}
     return {**schema, "constraints": {**schema.get("constraints", {}), **held}} if held else dict(schema)
 
 
@@ -72,7 +77,7 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
     before, after = _comparable(old), _comparable(new)
     if before == after:
         return None
-    was, now = (_told(version.get("constraints", {})) for version in (old, new))
+    was, now = (_format_constraints(version.get("constraints", {})) for version in (old, new))
     tightened, loosened = _unmet(after, before), _unmet(before, after)
     text = f"the constraint was {was} and is now {now}"
     if tightened:
@@ -81,13 +86,13 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
         text += (
             ": the old version refuses values that the new one may send; send those once all sides are new"
         )
-    told = "{{reader}} takes only {}, and {{writer}} may send others"
+    template = "{{reader}} accepts only {}, and {{writer}} may send others"
     return Drift(
         path,
         "constraint changed",
         text,
-        Effect(Fit.SOME, told.format(now)) if tightened else FINE,
-        Effect(Fit.SOME, told.format(was)) if loosened else FINE,
+        Effect(Fit.SOME, template.format(now)) if tightened else FINE,
+        Effect(Fit.SOME, template.format(was)) if loosened else FINE,
     )
 
 
@@ -113,7 +118,7 @@ def _is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:
         step = given.get(name)
         return step == value or (isinstance(step, int) and isinstance(value, int) and step % value == 0)
     lower = name in ("gt", "ge", "min_length")
-    for other in (name, *_BESIDE.get(name, ())):
+    for other in (name, *_RELATED_BOUNDS.get(name, ())):
         bound = given.get(other)
         if bound == value and (name == other or name in ("ge", "le")):
             return True
@@ -124,5 +129,5 @@ def _is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:
     return False
 
 
-def _told(constraints: Mapping[str, Any]) -> str:
+def _format_constraints(constraints: Mapping[str, Any]) -> str:
     return ", ".join(f"{name}={value!r}" for name, value in constraints.items()) or "none"

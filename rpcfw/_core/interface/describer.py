@@ -25,7 +25,7 @@ from rpcfw._core.interface.spec import REQUIRED
 from rpcfw._core.interface.unions import settle
 from rpcfw.errors import InterfaceError
 
-_MOST_OPEN = 20
+_MAX_NESTING = 20
 """The maximum depth to which a generic type can be nested in itself. This stops infinite expansion."""
 
 
@@ -209,7 +209,7 @@ class Describer:
         """Record that the description of a type has started, to notice when it contains itself."""
         origin = get_origin(declared) or declared
         self._open.append(origin)
-        if self._open.count(origin) > _MOST_OPEN:
+        if self._open.count(origin) > _MAX_NESTING:
             raise InterfaceError(
                 f"{label(origin)} contains itself with other arguments each time, so it expands infinitely; use the "
                 f"same arguments inside"

@@ -53,6 +53,4 @@ def attach(function: Any, options: MethodOptions) -> None:
     try:
         setattr(function, _ATTRIBUTE, MethodOptions(**merged))
     except AttributeError:
-        raise InterfaceError(
-            f"{function!r} takes no options: put the decorator on a function of a class"
-        ) from None
+        raise InterfaceError(f"{function!r} takes no options: apply the decorator to a method") from None

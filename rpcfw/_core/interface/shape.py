@@ -94,7 +94,7 @@ def shape_of(cls: type, arguments: tuple[Any, ...], namespace: Namespace) -> Sha
 def _dataclass_fields(cls: type, hints: dict[str, Any]) -> Iterator[Field]:
     for name, hint in hints.items():
         if isinstance(hint, dataclasses.InitVar) or hint is dataclasses.InitVar:
-            raise UnfitMessage(f"its field {name!r} is an InitVar, which is not kept; make it a field")
+            raise UnfitMessage(f"its field {name!r} is an InitVar, which is not stored; make it a field")
     for field in dataclasses.fields(cls):
         if not field.init and issubclass(cls, BaseException):
             continue  # an error is recreated by calling its class
@@ -140,7 +140,7 @@ def _model(cls: Any) -> Shape:
     for name, info in cls.model_fields.items():
         if info.exclude:
             raise UnfitMessage(
-                f"its field {name!r} has exclude=True, but messages are sent whole; remove the field"
+                f"its field {name!r} has exclude=True, but all fields of a message are sent; remove the field"
             )
         default = _made_by(info.default_factory) if info.default_factory else info.default
         hint = Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation
@@ -165,7 +165,8 @@ def _complete(cls: Any) -> None:
             found = None if missing in names else _deferred(modules, missing)
             if found is None:
                 raise UnfitMessage(
-                    f"pydantic cannot complete it: {str(error).splitlines()[0]}; define what it names, then call "
+                    f"pydantic cannot build the model: {str(error).splitlines()[0]}; define the missing name, "
+                    f"then call "
                     f"{cls.__name__}.model_rebuild() before the service is declared"
                 ) from error
             names[missing] = found

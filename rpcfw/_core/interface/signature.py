@@ -196,7 +196,7 @@ def _check_function(declared: Declaration, streams_out: bool, streams_in: list[s
         )
     if streams_in and not streams_out and not is_async(function):
         raise declared.fault(
-            "a plain `def` cannot wait for the items of a stream; write `async def`", streams_in[0]
+            "a sync method cannot await the items of a stream; write `async def`", streams_in[0]
         )
 
 
@@ -246,7 +246,7 @@ def _offload(declared: Declaration, kind: CallKind) -> Offload:
         inspect.iscoroutinefunction(declared.function) or kind is not CallKind.UNARY
     ):
         raise declared.fault(
-            f"offload={offload!r} is for a plain `def` that blocks and returns one result; "
+            f"offload={offload!r} requires a sync method that returns a single result; "
             "write `def` instead of `async def`, or remove offload="
         )
     chosen: Offload = offload

@@ -35,8 +35,8 @@ class ClientObservers:
         self._counting = next(
             (observer for observer in subscribed if counts(observer) and Side.CLIENT in observer.sides), None
         )
-        self._observed = [observer for observer in subscribed if observer is not self._counting]
-        self._all_skip = bool(self._observed) and all(map(skips, self._observed))
+        self._notified = [observer for observer in subscribed if observer is not self._counting]
+        self._all_skip = bool(self._notified) and all(map(skips, self._notified))
         self._peer = ""
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
@@ -48,21 +48,21 @@ class ClientObservers:
         """
         self._peer = peer
         if not self._all_skip:
-            return observed_attempts(handler, with_skipping(self._observed), peer)
-        observed = observed_attempts(handler, self._observed, peer)
+            return observed_attempts(handler, with_skipping(self._notified), peer)
+        observed = observed_attempts(handler, self._notified, peer)
         return handler if observed is handler else _Attempts(handler, observed)
 
     def around_calls(self, handler: Handler) -> Handler:
         """Wrap the top of the handler stack so that observers see each call."""
         observed = handler
         if self._all_skip:
-            observed = _unless_skipped(handler, observed_calls(handler, self._observed), self._skip)
-        elif self._observed:
-            observed = observed_calls(handler, with_skipping(self._observed))
+            observed = _unless_skipped(handler, observed_calls(handler, self._notified), self._skip)
+        elif self._notified:
+            observed = observed_calls(handler, with_skipping(self._notified))
         if self._counting is None:
             return observed
         counting = _Counting(
-            self._counting, observed_calls(handler, with_skipping([self._counting, *self._observed]))
+            self._counting, observed_calls(handler, with_skipping([self._counting, *self._notified]))
         )
         top = counting.around(observed)
         if calls is not None and type(observed) is calls.Retrying:
@@ -70,7 +70,7 @@ class ClientObservers:
         return top
 
     def _skip(self, call: Call) -> Call | None:
-        for observer in self._observed:
+        for observer in self._notified:
             try:
                 given = observer.skip(call)
             except Exception:  # logged later, when the observer is notified and fails again

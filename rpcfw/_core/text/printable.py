@@ -12,11 +12,11 @@ _REORDERING = [*range(0x202A, 0x202F), *range(0x2066, 0x206A)]
 _LINE_ENDS = [0x2028, 0x2029]
 _SURROGATES = range(0xD800, 0xE000)
 """Lone surrogates, which occur in file names that are not valid UTF-8. Terminals cannot print them."""
-_UNFIT = [*_CONTROLS, *_REORDERING, *_LINE_ENDS, *_SURROGATES]
-_TEXT = {code: f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}" for code in _UNFIT}
+_UNSAFE = [*_CONTROLS, *_REORDERING, *_LINE_ENDS, *_SURROGATES]
+_TEXT = {code: f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}" for code in _UNSAFE}
 _LINE = {**_TEXT, ord("\n"): "\\n"}
 _CELL = dict.fromkeys(_LINE, "\N{REPLACEMENT CHARACTER}")
-_JSON = {code: f"\\u{code:04x}" for code in _UNFIT}
+_JSON = {code: f"\\u{code:04x}" for code in _UNSAFE}
 
 
 def as_text(text: str) -> str:

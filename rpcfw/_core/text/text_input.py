@@ -48,7 +48,7 @@ def text_of(data: bytes) -> str:
     except UnicodeDecodeError as error:
         if not encoding.startswith("utf-8"):
             raise TextError(
-                f"it begins like {encoding.upper()}, but is not valid; save it as UTF-8"
+                f"the file appears to be {encoding.upper()}, but is not valid; save it as UTF-8"
             ) from None
         raise _not_utf8(data, error.start) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
@@ -93,7 +93,7 @@ def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
         return json.loads(text, object_pairs_hook=_object, parse_float=parse_float)
     except json.JSONDecodeError as error:
         raise TextError(error.msg + hint_at(text, error.pos), error.lineno) from None
-    except _TwiceError as error:
+    except _DuplicateKeyError as error:
         places = [*re.finditer(rf"{re.escape(json.dumps(error.name, ensure_ascii=False))}\s*:", text)]
         line = text.count("\n", 0, places[1].start()) + 1 if len(places) == 2 else 0
         raise RepeatedNameError(f"{error.name!r} appears twice; keep one of them", line) from None
@@ -142,7 +142,7 @@ def _not_utf8(data: bytes, at: int) -> TextError:
     return TextError(f"not UTF-8: {shown}; save it as UTF-8", data.count(b"\n", 0, at) + 1)
 
 
-class _TwiceError(Exception):
+class _DuplicateKeyError(Exception):
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.name = name
@@ -152,5 +152,5 @@ def _object(members: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(members)
     if len(found) < len(members):
         counted = collections.Counter(name for name, _ in members)
-        raise _TwiceError(counted.most_common(1)[0][0])
+        raise _DuplicateKeyError(counted.most_common(1)[0][0])
     return found

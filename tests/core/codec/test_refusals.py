@@ -220,7 +220,7 @@ def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
 
     Both.__annotations__ = {"pets": list[Pet], "row": Row}
     with pytest.raises(
-        TypeError, match=r"pydantic must read all of it, and cannot: .*Row.*make that part a dataclass"
+        TypeError, match=r"pydantic must decode the whole type, but cannot: .*Row.*make that part a dataclass"
     ):
         plan_of(Both)
     with pytest.raises(TypeError):

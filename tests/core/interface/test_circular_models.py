@@ -106,6 +106,6 @@ def test_a_service_declared_while_the_import_cannot_succeed_is_told_the_file_and
 
 def test_a_name_that_is_nowhere_is_told_with_the_file_that_needs_it(import_last: Import) -> None:
     models = "@dataclasses.dataclass\nclass Order:\n    customer: Customer"
-    message = r"Order\.customer: .* names 'Customer', which is not known in .*/circular/models\.py when the service is"
+    message = r"Order\.customer: .* names 'Customer', which is not defined in .*/circular/models\.py when the service"
     with pytest.raises(InterfaceError, match=message):
         import_last({"models": models, "service": f"from .models import Order\n{SERVICE}"})

@@ -120,7 +120,7 @@ MISTAKES = {
         class Shop:
             async def fetch(self, order: "NewOrder") -> None: ...
         """,
-        "Shop.fetch, parameter 'order': the annotation `NewOrder` names 'NewOrder', which is not known in declared_0 "
+        "Shop.fetch, parameter 'order': the annotation `NewOrder` names 'NewOrder', which is not defined in declared_0 "
         "when the service is declared; define or import it there",
     ),
     "a field whose annotation names what is not defined": (
@@ -132,8 +132,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self, basket: Basket) -> None: ...
         """,
-        "Shop.fetch, parameter 'basket': Basket.lines: the annotation `list[Line]` names 'Line', which "
-        "is not known in declared_0 when the service is declared; define or import it there",
+        "Shop.fetch, parameter 'basket': Basket.lines: the annotation `list[Line]` names 'Line', which is not "
+        "defined in declared_0 when the service is declared; define or import it there",
     ),
     "an annotation that is no expression": (
         """
@@ -415,8 +415,7 @@ MISTAKES = {
         class Shop:
             def watch(self, items: AsyncIterator[int]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': a plain `def` cannot wait for the items of a stream; write "
-        "`async def`",
+        "Shop.watch, parameter 'items': a sync method cannot await the items of a stream; write `async def`",
     ),
     "an Awaitable as the result": (
         """
@@ -462,7 +461,7 @@ MISTAKES = {
             @method(offload="thread")
             async def watch(self) -> None: ...
         """,
-        "Shop.watch: offload='thread' is for a plain `def` that blocks and returns one result; write "
+        "Shop.watch: offload='thread' requires a sync method that returns a single result; write "
         "`def` instead of `async def`, or remove offload=",
     ),
     "a stream in a process": (
@@ -472,7 +471,7 @@ MISTAKES = {
             @method(offload="process")
             def watch(self) -> AsyncIterator[int]: ...
         """,
-        "Shop.watch: offload='process' is for a plain `def` that blocks and returns one result; write "
+        "Shop.watch: offload='process' requires a sync method that returns a single result; write "
         "`def` instead of `async def`, or remove offload=",
     ),
     "an unknown place to run": (
@@ -645,7 +644,7 @@ MISTAKES = {
             async def fetch(self) -> Basket: ...
         """,
         "Shop.fetch: in the result: Basket cannot be serialized: its field 'x' is an InitVar, which is not "
-        "kept; make it a field",
+        "stored; make it a field",
     ),
     "a pydantic model with an excluded field": (
         """
@@ -655,8 +654,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Basket: ...
         """,
-        "Shop.fetch: in the result: Basket cannot be serialized: its field 'where' has exclude=True, but "
-        "messages are sent whole; remove the field",
+        "Shop.fetch: in the result: Basket cannot be serialized: its field 'where' has exclude=True, but all "
+        "fields of a message are sent; remove the field",
     ),
     "a pydantic model that is not complete": (
         """
@@ -666,8 +665,8 @@ MISTAKES = {
         class Shop:
             async def fetch(self) -> Basket: ...
         """,
-        "Shop.fetch: in the result: Basket cannot be serialized: pydantic cannot complete it: name 'Nowhere' is "
-        "not defined; define what it names, then call Basket.model_rebuild() before the service is "
+        "Shop.fetch: in the result: Basket cannot be serialized: pydantic cannot build the model: name 'Nowhere' is "
+        "not defined; define the missing name, then call Basket.model_rebuild() before the service is "
         "declared",
     ),
     "a Literal of an enum member": (
@@ -861,7 +860,7 @@ MISTAKES = {
         class Shop:
             fetch = idempotent(len)
         """,
-        "<built-in function len> takes no options: put the decorator on a function of a class",
+        "<built-in function len> takes no options: apply the decorator to a method",
     ),
 }
 

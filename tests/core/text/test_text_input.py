@@ -41,7 +41,7 @@ def test_a_legacy_code_page_is_refused_with_its_line() -> None:
 
 
 def test_a_text_cut_off_within_a_character_is_refused() -> None:
-    with pytest.raises(TextError, match="it begins like UTF-16, but is not valid; save it as UTF-8"):
+    with pytest.raises(TextError, match="the file appears to be UTF-16, but is not valid; save it as UTF-8"):
         text_of("ab".encode("utf-16")[:-1])
 
 

@@ -115,7 +115,7 @@ async def test_a_difference_is_told_by_side_and_not_by_time(here: Place) -> None
         await here.connect(await here.serve(Wide())).stub(Narrow).get("tea")
     _, _, told = caught.value.message.partition("127.0.0.1:")
     assert told.partition(": ")[2] == (
-        "region: the server wants a parameter that this client does not have; "
+        "region: the server requires a parameter that this client does not have; "
         "the result: this client expects int, and the server sends str"
     )
     with pytest.raises(RpcError, match=r": the result: this client expects str, and the server sends int$"):
@@ -214,12 +214,12 @@ async def test_a_part_that_calls_can_do_without_stops_only_those_that_have_it(he
     stub = here.connect(await here.serve(declare(PaperGift)())).stub(declare(PlainGift))
     assert await stub.buy("tea") == "tea"
     with pytest.raises(
-        RpcError, match=r"PlainGift\.paper: the server wants a field that this client does not"
+        RpcError, match=r"PlainGift\.paper: the server requires a field that this client does not"
     ):
         await stub.buy("tea", PlainGift("for you"))
     assert await stub.gift_of("tea") is None
     other_way = here.connect(await here.serve(declare(PlainGift)())).stub(declare(PaperGift))
-    with pytest.raises(RpcError, match=r"PaperGift\.paper: this client wants a field") as caught:
+    with pytest.raises(RpcError, match=r"PaperGift\.paper: this client requires a field") as caught:
         await other_way.gift_of("tea")  # it could be read only where it is None
     assert caught.value.code is Code.FAILED_PRECONDITION
 

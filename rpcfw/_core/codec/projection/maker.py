@@ -15,14 +15,14 @@ from rpcfw._core.codec.structure import LISTS, SCALARS, bare, is_union, sort_of
 from rpcfw._core.hints import MAPS
 
 _known: dict[Any, Projection] = {}
-_MOST_KNOWN = 4096
+_MAX_CACHED = 4096
 
 
 def projection_of(declared: Any) -> Projection:
     """Return the projection of a declared type. Equal types share one projection."""
     maker = _Maker()
     made = maker.of(declared)
-    if len(_known) + len(maker.made) > _MOST_KNOWN:
+    if len(_known) + len(maker.made) > _MAX_CACHED:
         _known.clear()
     _known.update(maker.made)
     return made

@@ -86,9 +86,9 @@ class _Record:
 
     __slots__ = (
         "_aliases",
+        "_allows_extra",
         "_cls",
         "_fields",
-        "_keeps_more",
         "_sort",
         "_tag",
         "_written",
@@ -110,7 +110,7 @@ class _Record:
         self.is_array = sort == "named tuple" or (config is not None and config.array_like)
         self._written = frozenset(written_fields(cls) if sort == "model" else ())
         self._aliases = _aliases_of(cls) if sort == "model" else {}
-        self._keeps_more = sort == "model" and cls.model_config.get("extra") == "allow"
+        self._allows_extra = sort == "model" and cls.model_config.get("extra") == "allow"
         self.reads_attributes = sort == "model" and bool(cls.model_config.get("from_attributes"))
         literals = [(field.name, bare(field.type)) for field in fields]
         self.constants = {name: get_args(hint) for name, hint in literals if get_origin(hint) is Literal}
@@ -186,7 +186,7 @@ class _Record:
         if isinstance(value, Mapping):
             if self._aliases:
                 value = self._with_names(value)
-            if self._keeps_more:
+            if self._allows_extra:
                 return dict(value)
             return {field.name: value[field.name] for field in fields if field.name in value}
         if isinstance(value, tuple | list) and self.is_array:

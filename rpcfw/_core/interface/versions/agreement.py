@@ -52,7 +52,9 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
         comparison: compares the server's definitions, as the old version, with the client's.
     """
     if server["kind"] != client["kind"]:
-        return Agreement((f"the server has it as {server['kind']}, and this client as {client['kind']}",))
+        return Agreement(
+            (f"the server declares it as {server['kind']}, and this client as {client['kind']}",)
+        )
     sent = [*comparison.parameters(_plain(server), _plain(client), Owner("", "parameter"))]
     for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
         sent += comparison.types(theirs["type"], ours["type"], ours["name"])

@@ -219,11 +219,11 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
     where = new.get("name", path)
     before, after = ({(type(value), value) for value in version["values"]} for version in (old, new))
     fit = Fit.SOME if before & after else Fit.NONE
-    told = "{{reader}} does not know the value {!r}, which {{writer}} may send"
+    template = "{{reader}} does not know the value {!r}, which {{writer}} may send"
     for value in new["values"]:
         if (type(value), value) not in before:
             text = f"the value {value!r} was added: the old version refuses it; send it only once all sides are new"
-            effect = Effect(fit, told.format(value), repr(value))
+            effect = Effect(fit, template.format(value), repr(value))
             found.add(Drift(where, "enum value added", text, FINE, effect), always)
     for value in old["values"]:
         if (type(value), value) not in after:
@@ -231,7 +231,8 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
                 f"the value {value!r} was removed: the new version cannot read it from the old one; keep it"
             )
             found.add(
-                Drift(where, "enum value removed", text, Effect(fit, told.format(value), repr(value))), always
+                Drift(where, "enum value removed", text, Effect(fit, template.format(value), repr(value))),
+                always,
             )
 
 
@@ -247,8 +248,8 @@ def _tags(old: Schema, new: Schema) -> Drift | None:
         return None
     was, now = (f"{tag['field']}={tag['value']!r}" if tag else "none" for tag in tags)
     text = f"its tag was {was} and is now {now}: neither version knows the other's; keep the tag"
-    told = "{{reader}} expects the tag {}, and {{writer}} sends {}"
-    effects = Effect(Fit.NONE, told.format(now, was)), Effect(Fit.NONE, told.format(was, now))
+    template = "{{reader}} expects the tag {}, and {{writer}} sends {}"
+    effects = Effect(Fit.NONE, template.format(now, was)), Effect(Fit.NONE, template.format(was, now))
     return Drift(new["name"], "tag changed", text, *effects)
 
 

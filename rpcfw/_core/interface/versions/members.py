@@ -82,8 +82,8 @@ def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: S
         f"the fields were {was} and are now {now}: they are sent by position, so that one is read as another; keep "
         "the order, and add fields at the end"
     )
-    told = "{{reader}} reads the fields by position, as {}, and {{writer}} sends {}"
-    effects = Effect(Fit.NONE, told.format(now, was)), Effect(Fit.NONE, told.format(was, now))
+    template = "{{reader}} reads the fields by position, as {}, and {{writer}} sends {}"
+    effects = Effect(Fit.NONE, template.format(now, was)), Effect(Fit.NONE, template.format(was, now))
     return [Drift(new["name"], "fields reordered", text, *effects)]
 
 
@@ -161,11 +161,11 @@ def _drift(
 
 
 def _missing(owner: Owner) -> Effect:
-    return Effect(Fit.NONE, f"{{reader}} wants a {owner.noun} that {{writer}} does not have")
+    return Effect(Fit.NONE, f"{{reader}} requires a {owner.noun} that {{writer}} does not have")
 
 
 def _unknown(member: Schema, owner: Owner) -> Effect:
-    text = f"{{writer}} sends a {owner.noun} that {{reader}} does not know and refuses"
+    text = f"{{writer}} sends a {owner.noun} that {{reader}} does not recognize and rejects"
     return Effect(Fit.SOME if member.get("may_be_absent") else Fit.NONE, text)
 
 
