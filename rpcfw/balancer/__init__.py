@@ -1,4 +1,4 @@
-"""Client-side load balancing, one policy per file. No I/O; the cluster decides which nodes may be picked."""
+"""Client-side load balancing policies. They do no I/O and choose among the nodes that the cluster provides."""
 
 from rpcfw.balancer.consistent_hash import ConsistentHash, IpHash
 from rpcfw.balancer.keys import Key, by_argument, by_metadata

@@ -1,10 +1,9 @@
-"""ConsistentHash: calls with the same key go to the same node, and few keys move when a node joins or leaves.
+"""Consistent hashing: calls with the same key go to the same node, and few keys move when nodes change.
 
-Rendezvous hashing (Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998): each node gets a
-score from its address and the key, and the highest wins. Keys move only to a new node or away from a lost one, never
-between the others. Compared with a ring of virtual nodes, each node gets exactly its share of the keys, and only one
-number per node is stored. Bounded loads are from Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded
-Loads", 2018.
+This module uses rendezvous hashing (Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998).
+Each node is scored by its address and the key, and the highest score wins. Keys only move to a new node or away from a
+removed one. Unlike a hash ring, this gives each node its exact share of the keys and stores only one number per node.
+The load bound follows Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
 """
 
 from __future__ import annotations
@@ -28,17 +27,23 @@ _MAX_SEEDS = 1024
 
 
 class ConsistentHash:
-    """Picks the node with the highest score for the call's key, or the next one while that node is overloaded.
+    """A load balancer that sends calls with the same key to the same node.
 
-    The scores depend only on addresses and registered weights: they are the same in every process, and do not change
-    while nodes warm up. A node is overloaded when it has `floor` or more of this client's calls in progress, and more
-    than `bound` times its fair share by present weight. A call without a key goes to the less busy of two random nodes.
+    The mapping depends only on node addresses and registered weights, so it is the same in every process and is not
+    affected by warm-up. If a key's node is overloaded, the next node for that key is used. A node is overloaded if it
+    has at least `floor` calls in progress from this client and more than `bound` times its fair share by current
+    weight. Calls without a key go to the less busy of two random nodes.
 
     Args:
-        key: the key of a call: `by_argument("user_id")`, `by_metadata("tenant")`, or a function of your own.
-        bound: 1 or more. With `math.inf` a key stays with its node as long as that can be reached.
-        floor: a node with fewer calls in progress is never overloaded.
-        rng: source of randomness for calls without a key.
+        key: A function that returns a call's key, such as `by_argument("user_id")` or `by_metadata("tenant")`.
+        bound: The load factor, at least 1. Use `math.inf` to keep a key on its node as long as the node is reachable.
+        floor: The number of calls in progress below which a node is never considered overloaded.
+        rng: The random number generator for calls without a key.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=ConsistentHash(by_argument("user_id")))
+        ```
     """
 
     def __init__(
@@ -58,14 +63,14 @@ class ConsistentHash:
         self._bound = bound
         self._floor = floor if bound != math.inf else math.inf
         self._random = (rng or new_rng()).random
-        # by the id of the sequence of nodes, which its table keeps alive
+        # Keyed by `id(nodes)`. Each table keeps its sequence alive.
         self._tables: dict[int, _Table] = {}
-        # kept apart from the tables, since a router may make a new sequence for each call
+        # Cached separately from the tables, because a router may create a new sequence for each call.
         self._seeds: dict[Node, bytes] = {}
         self._until_cleanup = _CALLS_PER_CLEANUP
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The node of the call's key."""
+        """Return the node for the call's key."""
         if len(nodes) == 1:
             return nodes[0]
         key = self._key(call)
@@ -84,7 +89,7 @@ class ConsistentHash:
         return self._best_with_room(table.nodes, scores)
 
     def _best_with_room(self, nodes: Sequence[Node], scores: Sequence[float]) -> Node:
-        """The node with the highest score among those that are not overloaded. There is one, as `bound` >= 1."""
+        """Return the highest-scoring node that is not overloaded. One always exists because `bound` >= 1."""
         weights = [node.weight for node in nodes]
         in_flight = [node.in_flight for node in nodes]
         if sum(weights) <= 0:
@@ -99,7 +104,7 @@ class ConsistentHash:
         return nodes[scores.index(max(scores))]
 
     def _less_busy_of_two(self, nodes: Sequence[Node]) -> Node:
-        """For a call without a key: draw two nodes, and take the one with fewer calls in progress for its weight."""
+        """Return the one of two random nodes that has fewer calls in progress relative to its weight."""
         count = len(nodes)
         one, other = nodes[int(self._random() * count)], nodes[int(self._random() * count)]
         if one.weight <= 0 and other.weight <= 0:
@@ -119,17 +124,22 @@ class ConsistentHash:
 
 
 class IpHash:
-    """Consistent hashing by the caller's address, so that all calls made for one caller go to one node.
+    """A load balancer that uses consistent hashing on the caller's IP address.
 
-    The caller is the first of these that is known: the first address in the metadata ``x-forwarded-for``, of the call
-    or of the call being served; the peer of the call being served, without its port; this client, as `own`. A peer can
-    forward any address: if you do not trust your peers, use ``forwarded=None`` or a `bound`.
+    The address is the first entry of the `x-forwarded-for` metadata, from either the outgoing call or the current
+    incoming call. Without that metadata, the incoming call's peer address is used, and outside a handler, `own`. Peers
+    can forge the metadata, so set `forwarded=None` or a `bound` if you do not trust them.
 
     Args:
-        own: this client's address or name, for calls that are made while none is being served; random by default.
-        forwarded: the name of the metadata, or None to ignore them.
-        bound: see `ConsistentHash`; no bound by default.
-        rng: source of randomness.
+        own: This client's address or name, used for calls made outside a handler. Defaults to a random value.
+        forwarded: The metadata name to read, or `None` to ignore forwarded addresses.
+        bound: The load factor, as in `ConsistentHash`. Unbounded by default.
+        rng: The random number generator.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=IpHash(forwarded=None))
+        ```
     """
 
     def __init__(
@@ -150,7 +160,7 @@ class IpHash:
         self._hash = ConsistentHash(self._caller, bound=bound, rng=rng)
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The node of the caller."""
+        """Return the node for the caller's address."""
         return self._hash.pick(nodes, call)
 
     def _caller(self, call: Call) -> bytes:
@@ -169,18 +179,17 @@ class IpHash:
 
 
 class _Table:
-    """What `ConsistentHash` computes once for a sequence of nodes: a seed, the hash of the address, for each node.
+    """Precomputed seeds (address hashes) for a sequence of nodes.
 
-    Nodes with a registered weight of 0 are left out, unless all have 0. The seeds stand side by side in one long
-    integer, each in the lower half of a lane of 128 bits. So a few operations mix the key into all of them: each
-    product fits into its lane, and the upper half is masked off. A loop over a hundred nodes would take ten times as
-    long.
+    Nodes with a registered weight of 0 are excluded, unless all weights are 0. The seeds are packed into one large
+    integer, each in the lower half of a 128-bit lane, so a few operations mix the key into all of them. Each product
+    fits in its lane, and the upper half is masked off. For 100 nodes, this is ten times faster than a loop.
     """
 
     __slots__ = ("_inverse", "_mask", "_ones", "_seeds", "_unpack", "nodes", "source")
 
     def __init__(self, nodes: Sequence[Node], seeds: dict[Node, bytes]) -> None:
-        self.source = nodes  # so that no other sequence gets its id
+        self.source = nodes  # keep a reference so that its id is not reused
         self.nodes = tuple(node for node in nodes if node.endpoint.weight > 0) or tuple(nodes)
         count = len(self.nodes)
         lanes = b"".join([seeds.get(node) or _seed(node, seeds) for node in self.nodes])
@@ -193,11 +202,10 @@ class _Table:
         self._inverse = [1.0 / weight for weight in weights] if min(weights) != max(weights) else None
 
     def scores(self, key: int) -> Sequence[float]:
-        """A score for each node; the highest owns the key. It is ln(u) / weight, with u uniform, or u for equal
-        weights.
+        """Return each node's score for a key. The node with the highest score owns the key.
 
-        The mixing function is that of SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number
-        Generators").
+        The score is ln(u) / weight for a uniform value u, or just u if all weights are equal. The mixing function is
+        from SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators").
         """
         mask = self._mask
         mixed = self._seeds ^ (key * self._ones)
@@ -213,14 +221,14 @@ class _Table:
 
 
 def _seed(node: Node, seeds: dict[Node, bytes]) -> bytes:
-    """The seed of a node, as the bytes of its lane. Adds it to `seeds`."""
+    """Compute a node's seed as a 16-byte lane and cache it in `seeds`."""
     hashed = blake2b(node.endpoint.address.encode(), digest_size=8).digest()
     lane = seeds[node] = hashed + bytes(8)
     return lane
 
 
 def _host(peer: str) -> str:
-    """The peer's address without its port, and without the subject of its certificate."""
+    """Strip the port and the certificate subject from a peer address."""
     address = peer.partition(" (")[0]
     host, colon, port = address.rpartition(":")
     return host if colon and port.isdigit() else address

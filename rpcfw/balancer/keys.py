@@ -1,4 +1,4 @@
-"""Keys of calls, by which hashing, sticky and canary routing send calls that belong together to the same node."""
+"""Key functions, used by consistent hashing, sticky routing and canary routing to group related calls."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_text
 
 Key = Callable[[Call], bytes | None]
-"""Returns the key of a call, or None without one. It must be the same in every process."""
+"""A function that returns a call's key, or `None` if it has none. The key must be the same in every process."""
 
 
 def by_argument(*names: str) -> Key:
-    """The value of one argument, or of several together.
+    """Return a key function that uses the values of one or more arguments.
 
-    A call has no key if its method lacks one of them, or if one is None. A value that cannot be written as JSON, such
-    as a stream, raises TypeError when the call is made.
+    A call has no key if one of the arguments is missing or `None`. If a value is not JSON serializable, such as a
+    stream, the call raises `TypeError`.
     """
     if not names:
         raise ValueError("by_argument() needs the name of at least one argument")
@@ -47,7 +47,7 @@ def by_argument(*names: str) -> Key:
 
 
 def by_metadata(name: str) -> Key:
-    """The value of one entry of the metadata; a call without it has no key."""
+    """Return a key function that uses the value of a metadata entry. Calls without that entry have no key."""
     check_text(name, "name", 'by_metadata("session")')
     if not name or name != name.lower():
         raise ValueError(f"by_metadata({name!r}): names of metadata are lower-case text, not empty")
@@ -72,7 +72,7 @@ def _stable(value: Any) -> bytes:
 
 
 def _plain(value: Any) -> Any:
-    dump = getattr(value, "model_dump", None)  # pydantic's, which msgspec does not know
+    dump = getattr(value, "model_dump", None)  # msgspec cannot encode pydantic models
     if dump is None:
         raise TypeError(f"{value!r} cannot be a key: name an argument that can be written as JSON")
     return dump(mode="json")

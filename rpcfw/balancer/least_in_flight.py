@@ -1,4 +1,4 @@
-"""LeastInFlight: the node with the fewest calls in progress for its weight. Also known as least connections."""
+"""Load balancing by the number of calls in progress, also known as least connections."""
 
 from __future__ import annotations
 
@@ -11,20 +11,25 @@ from rpcfw.balancer.policy import Node, pick_weighted
 
 
 class LeastInFlight:
-    """The node with the fewest calls in progress from this client, divided by its weight.
+    """A load balancer that picks the node with the fewest calls in progress relative to its weight.
 
-    Picks at random among equals, in proportion to their weights. Looks at every node; with hundreds of nodes
-    `PowerOfTwo` is cheaper. Keeps no state.
+    Only this client's calls are counted. Ties are broken randomly, in proportion to the weights. The balancer is
+    stateless and checks every node, so `PowerOfTwo` is faster for hundreds of nodes.
 
     Args:
-        rng: source of randomness.
+        rng: The random number generator.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=LeastInFlight())
+        ```
     """
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
         self._random = (rng or new_rng()).random
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The least busy node."""
+        """Return the least busy node."""
         least = float("inf")
         equals: list[Node] = []
         for node in nodes:

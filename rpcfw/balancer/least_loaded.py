@@ -1,8 +1,8 @@
-"""LeastLoaded: of two random nodes, the one whose server reports less load.
+"""Load balancing based on the load that servers report.
 
-The load comes with the server's heartbeats: handlers running for all clients, and the lag of the event loop, which no
-client can see from its own calls. Heartbeats are seconds old and all clients get the same ones, so the single best node
-would be flooded (Mitzenmacher, "How Useful Is Old Information?", 2000).
+Heartbeats report the number of running handlers across all clients and the event loop lag, which a client cannot
+measure itself. The reports are seconds old and identical for all clients, so always picking the best node would
+overload it (Mitzenmacher, "How Useful Is Old Information?", 2000). Two random nodes are compared instead.
 """
 
 from __future__ import annotations
@@ -20,14 +20,20 @@ LAG_S = 0.01
 
 
 class LeastLoaded:
-    """Picks the node with the lower (running + own calls in progress + 1) x (1 + lag / `lag_s`) / weight.
+    """A load balancer that picks the less loaded of two random nodes, based on server reports.
 
-    Until both have reported, only this client's calls in progress are compared. A node of weight 0 gets no calls. Keeps
-    no state.
+    The load is `(running + in_flight + 1) * (1 + lag / lag_s) / weight`, where `running` and `lag` come from the
+    server's heartbeats. Until both nodes have reported, only this client's calls in progress are compared. Nodes with
+    weight 0 receive no calls. The balancer is stateless.
 
     Args:
-        rng: source of randomness.
-        lag_s: the lag of an event loop that doubles its load, in seconds, more than 0.
+        rng: The random number generator.
+        lag_s: The event loop lag at which a node's load doubles, in seconds. Must be positive.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=LeastLoaded())
+        ```
     """
 
     def __init__(self, *, rng: random.Random | None = None, lag_s: float = LAG_S) -> None:
@@ -38,7 +44,7 @@ class LeastLoaded:
         self._lag_s = lag_s
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The less loaded one of two."""
+        """Return the less loaded of two random nodes."""
         count = len(nodes)
         if count == 1:
             return nodes[0]
@@ -67,4 +73,4 @@ class LeastLoaded:
 
     def _load(self, running: float, lag_s: float, in_flight: int) -> float:
         load = (running + in_flight + 1) * (1.0 + lag_s / self._lag_s)
-        return load if load >= 0 else math.inf  # a peer may report anything
+        return load if load >= 0 else math.inf  # guard against invalid reports

@@ -1,4 +1,4 @@
-"""The protocols of load balancing: a policy picks one of the nodes for a call."""
+"""The protocols that load balancers implement and use."""
 
 from __future__ import annotations
 
@@ -14,75 +14,87 @@ from rpcfw.balancer.statistics import Statistics
 
 
 class Node(Protocol):
-    """One endpoint as balancers and routers see it. It is the same object for as long as the endpoint is known.
+    """An endpoint and its current state, as seen by balancers and routers.
 
-    Nodes compare by identity, and can be keys of a dict. When labels, versions or registered weights change, balancers
-    get a new sequence of nodes.
+    The same object represents an endpoint for as long as the client knows it. Nodes compare by identity and are
+    hashable. When labels, versions or registered weights change, balancers receive a new sequence of nodes.
     """
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where it is; `endpoint.address` identifies it."""
+        """The node's endpoint. `endpoint.address` identifies the node."""
         ...
 
     @property
     def version(self) -> str:
-        """The version of its service by the registry; empty if unknown."""
+        """The service version from the registry, or an empty string if unknown."""
         ...
 
     @property
     def labels(self) -> Mapping[str, str]:
-        """What was registered with it, such as zone and tag."""
+        """The labels that the node was registered with, such as its zone and tag."""
         ...
 
     @property
     def weight(self) -> float:
-        """Its relative share of calls: the registered weight, less while it warms up. With 0 it gets none."""
+        """The registered weight, reduced during warm-up. A node with weight 0 receives no calls."""
         ...
 
     @property
     def available(self) -> bool:
-        """Whether it is connected, or not known to be unreachable."""
+        """Whether the node is connected, or at least not known to be unreachable."""
         ...
 
     @property
     def in_flight(self) -> int:
-        """Calls in progress from this client."""
+        """The number of calls in progress from this client."""
         ...
 
     @property
     def statistics(self) -> Statistics:
-        """Latencies and failures of its recent calls."""
+        """Latency and failure statistics for the node's recent calls."""
         ...
 
     @property
     def reported(self) -> Mapping[str, float]:
-        """Figures of its last heartbeat: ``running`` handlers, ``lag_s`` of its event loop; empty before the first."""
+        """The load from the latest heartbeat: `running` handlers and event loop `lag_s`. Initially empty."""
         ...
 
     @property
     def handler(self) -> Handler:
-        """Makes its calls."""
+        """The handler that sends calls to this node."""
         ...
 
 
 class Balancer(Protocol):
-    """Picks a node for each call. One object serves one client, for all services that it calls."""
+    """The protocol for load balancers. A client uses one balancer instance for all of its services.
+
+    Example:
+        ```python
+        class First:
+            def pick(self, nodes, call):
+                return nodes[0]
+        ```
+    """
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """One of `nodes`, which is never empty.
+        """Return the node that should receive the call.
 
-        The sequence is the same object until something changes, so a policy may cache what it derives from it.
+        `nodes` is never empty. The same sequence object is passed until the nodes change, so you can cache values
+        derived from it.
         """
         ...
 
 
 @runtime_checkable
 class ClockAware(Protocol):
-    """A policy that needs the time. It gets the loop's clock, since finding the running loop costs more than a pick."""
+    """The protocol for policies that need a clock.
+
+    The client passes in the event loop's clock, because looking up the running loop costs more than picking a node.
+    """
 
     def use_clock(self, clock: Callable[[], float]) -> None:
-        """Use this clock, which returns seconds. Called again when the client runs on another loop."""
+        """Set the clock, a function that returns seconds. Called again if the client moves to another event loop."""
         ...
 
 
@@ -90,16 +102,16 @@ Timed = ClockAware  # the older name
 
 
 UNKNOWN_S = 1e6
-"""The assumed latency of a node that has never answered: higher than any other."""
+"""Assumed latency of a node that has never replied. It is higher than any real latency."""
 
 
 def loop_time() -> float:
-    """The running loop's time: the clock of policies that were given none."""
+    """Return the running event loop's time. This is the default clock for policies."""
     return asyncio.get_running_loop().time()
 
 
 def pick_weighted(nodes: Sequence[Node], random: Callable[[], float]) -> Node:
-    """A random node, in proportion to the weights; all are equal when all weights are 0."""
+    """Return a random node in proportion to the weights, or uniformly if all weights are 0."""
     bounds = list(accumulate([node.weight for node in nodes]))
     if bounds[-1] <= 0:
         return nodes[int(random() * len(nodes))]

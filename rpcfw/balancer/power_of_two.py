@@ -1,8 +1,8 @@
-"""PowerOfTwo: of two random nodes, the one that is likely to answer sooner.
+"""Load balancing with the "power of two choices" algorithm.
 
-Two choices are nearly as good as comparing all nodes, and clients do not all run to the single best one (Mitzenmacher,
-"The Power of Two Choices in Randomized Load Balancing", 2001). The load is Finagle's peak EWMA latency times calls in
-progress. Picking a node again that got no call for 3 s is from go-kratos' selector/p2c.
+Comparing two random nodes is nearly as good as comparing all of them, and it keeps clients from all choosing the same
+node (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001). The load is Finagle's peak EWMA
+latency multiplied by the calls in progress. The forced pick after 3 idle seconds comes from go-kratos (selector/p2c).
 """
 
 from __future__ import annotations
@@ -22,30 +22,37 @@ from rpcfw.balancer.statistics import Statistics
 FORCE_S = 3.0
 _MAX_DOUBLINGS = 10
 _FEW = 16
-"""For up to this number of nodes all pairs are stored, so that a call only draws one of them."""
+"""Up to this many nodes, all pairs are precomputed so that a pick needs only one random index."""
 _PATIENCE = 64
-"""Picks before the stored pairs are replaced by those of other nodes, since making them costs as much."""
+"""Number of cache misses before the pairs are rebuilt for new nodes. Rebuilding costs about this many picks."""
 _BITS = 15
 _LOW = (1 << _BITS) - 1
-"""Bits drawn for a choice: cheaper than a float, and as good up to 1,000 nodes or pairs."""
+"""Random bits per choice. This is cheaper than a float and uniform enough for up to 1,000 nodes or pairs."""
 _SAME_S = 0.005
-"""Latencies measured this close to each other are compared without decay, which is below a hundredth."""
+"""Latencies measured within this interval of each other are compared without decay, which would be under 1%."""
 _Pair = tuple[Node, Node, Statistics, Statistics]
 
 
 class PowerOfTwo:
-    """Picks the node with the lower latency x (calls in progress + 1) / weight.
+    """A load balancer that picks the less loaded of two random nodes, based on latency.
 
-    The latency rises at once and falls slowly, so a node that becomes slow loses its calls after one answer. When no
-    answer comes, it rises with the time since the node was last picked. Each failure since the last success doubles the
-    load, up to 1,024 times, so that failing fast does not attract calls. A node that has never answered gets one call
-    at once, and no second one while others answer. A node that got no call for `force_s` seconds is picked the next
-    time it is drawn, so that it can show that it has recovered.
+    The load is `latency * (in_flight + 1) / weight`. The latency estimate rises immediately and decays slowly, so a
+    node loses traffic after a single slow reply. While no reply arrives, the estimate grows with the time since the
+    node was last picked. Each consecutive failure doubles the load, up to a factor of 1,024, so that a node that fails
+    quickly does not attract calls.
+
+    A new node receives one call immediately. It receives no more until it replies, as long as other nodes are replying.
 
     Args:
-        rng: source of randomness.
-        force_s: the longest time without a call for a node that is drawn; more than 0, `math.inf` for no limit.
-        clock: returns seconds, and never goes back; by default the running loop's.
+        rng: The random number generator.
+        force_s: A node that has been idle for this many seconds is picked the next time it is a candidate, to check
+            whether it has recovered. Must be positive. Use `math.inf` to disable this.
+        clock: A monotonic clock that returns seconds. Defaults to the running event loop's clock.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=PowerOfTwo())
+        ```
     """
 
     def __init__(
@@ -63,27 +70,27 @@ class PowerOfTwo:
         self._own_clock = clock is not None
         self._clock = clock or loop_time
         self._nodes: Sequence[Node] = ()
-        self._pairs: Sequence[_Pair] = ()  # of these
-        self._other: Sequence[Node] = ()  # what was picked from last beside them
+        self._pairs: Sequence[_Pair] = ()  # precomputed pairs for `_nodes`
+        self._other: Sequence[Node] = ()  # the most recent sequence other than `_nodes`
         self._misses = 0
 
     def use_clock(self, clock: Callable[[], float]) -> None:
-        """Use this clock, unless one was given to the constructor; see `ClockAware`."""
+        """Set the clock, unless one was passed to the constructor. See `ClockAware`."""
         if not self._own_clock:
             self._clock = clock
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The better one of two."""
+        """Return the less loaded of two random nodes."""
         pairs = self._pairs if nodes is self._nodes else self._pairs_of(nodes)
-        bits = self._bits  # a function of the object's, which Python calls sooner so
+        bits = self._bits  # calling an instance attribute is faster through a local
         pair = pairs[bits(_BITS) * len(pairs) >> _BITS] if pairs else self._draw(nodes)
         better: Node | None = better_of(pair, _SAME_S)
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """All ordered pairs of a few nodes, once the same nodes have been given several times in a row; else none.
+        """Return all ordered pairs of a small sequence that is passed repeatedly, or an empty sequence otherwise.
 
-        Calls that may use only some nodes come with other sequences, and so do calls of other services.
+        Calls to other services and calls that are restricted to some nodes use different sequences.
         """
         self._misses += 1
         if nodes is not self._other:
@@ -99,7 +106,7 @@ class PowerOfTwo:
         return ()
 
     def _draw(self, nodes: Sequence[Node]) -> _Pair:
-        """Two of any number of nodes."""
+        """Draw two random nodes without using precomputed pairs."""
         count, drawn = len(nodes), self._bits(2 * _BITS)
         first = (drawn >> _BITS) * count >> _BITS
         # one of the other nodes; a negative index counts from the end
@@ -108,7 +115,7 @@ class PowerOfTwo:
         return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, better: Node, worse: Node) -> Node:
-        """The better one of these, or the worse one if it got no call for a long time."""
+        """Return the less loaded of two nodes, or the other one if it has been idle for `force_s`."""
         now = self._clock()
         load, other = _load(better, now), _load(worse, now)
         if other < load:
@@ -135,7 +142,7 @@ def _load(node: Node, now: float) -> float:
     load = (in_flight + 1) << min(statistics.consecutive_failures, _MAX_DOUBLINGS)
     latency_s = statistics.latency_s(now)
     if in_flight and latency_s and statistics.picked_at > statistics.seen_at:
-        # it got a call, and none has ended since: only an answer can lower its latency
+        # No call has finished since the last pick. Only a reply may lower the latency.
         latency_s = max(statistics.peak_s, now - statistics.picked_at)
     if latency_s:
         return latency_s * load / weight

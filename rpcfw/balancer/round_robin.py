@@ -1,7 +1,7 @@
-"""RoundRobin: the available nodes in turn.
+"""Round-robin load balancing.
 
-The next node is the one with the fewest turns so far. While calls come with the same nodes, that is simply the next
-position in a list. Retries and routers leave some nodes out, so positions would mean other nodes there.
+The balancer picks the node that has had the fewest turns. While the node sequence stays the same, this is simply the
+next position in a list. Retries and routers exclude some nodes, so those calls use per-node counts instead.
 """
 
 from __future__ import annotations
@@ -13,24 +13,29 @@ from rpcfw.balancer.policy import Node
 
 _MAX_SERVICES = 1024
 _PATIENCE = 8
-"""Picks from the same nodes before positions are used instead of counts, and other nodes are forgotten."""
+"""Consecutive picks from one sequence before switching from counts to positions and dropping other nodes."""
 _ARREARS = 4
-"""The most turns that a node can catch up on after it was left out."""
+"""Maximum number of missed turns that a node can make up after being excluded."""
 
 
 class RoundRobin:
-    """Picks each node in turn. When none is available it still picks the next, which may have recovered.
+    """A load balancer that picks each available node in turn.
 
-    Nodes get equal shares even if some calls may use only some of them, as after a refusal. Turns are counted for each
-    service: otherwise two services that are always called one after the other would each use only every second node.
-    Weights do not matter, except that a node of weight 0 gets no calls.
+    Nodes receive equal shares even if some calls, such as retries, exclude some of them. Each service has its own
+    rotation, so alternating calls to two services do not skip every second node. Weights are ignored, except that nodes
+    with weight 0 receive no calls. If no node is available, the next node is picked anyway in case it has recovered.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=RoundRobin())
+        ```
     """
 
     def __init__(self) -> None:
         self._services: dict[str, _Rotation] = {}
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The next node in turn that is available."""
+        """Return the next available node."""
         turns = self._services.get(call.method.service)
         if turns is None:
             if len(self._services) >= _MAX_SERVICES:
@@ -47,13 +52,13 @@ class RoundRobin:
 
 
 class _Rotation:
-    """The turns of each node, for one service.
+    """The round-robin state of one service.
 
     Attributes:
-        nodes: the sequence that was given several times in a row; empty after any other one.
-        order: the same nodes, in the order of their turns.
-        position: of the next node, counted from the end, so that 0 ends the round.
-        rounds: number of complete rounds.
+        nodes: The sequence that has been passed repeatedly. Reset when a different sequence is passed.
+        order: The nodes in rotation order.
+        position: The negative index of the next node. The round ends when it reaches 0.
+        rounds: The number of completed rounds.
     """
 
     __slots__ = ("_counts", "_offered", "_times", "nodes", "order", "position", "rounds")
@@ -64,15 +69,15 @@ class _Rotation:
         self.position = self.rounds = 0
         self._counts: dict[Node, int] = {}
         self._offered: Sequence[Node] = ()
-        self._times = 0  # in a row
+        self._times = 0  # consecutive picks from `_offered`
 
     def begin_round(self) -> int:
-        """Begin a new round; returns the position of the first node."""
+        """Start a new round and return the position of the first node."""
         self.rounds += 1
         return -len(self.order)
 
     def pass_over(self) -> Node:
-        """The next available node by position; without any, the one with the fewest turns."""
+        """Skip to the next available node. If there is none, return the node with the fewest turns."""
         for _ in self.order:
             node = self.order[self.position]
             self.position = self.position + 1 or self.begin_round()
@@ -81,7 +86,7 @@ class _Rotation:
         return self.pick(self.nodes)
 
     def pick(self, nodes: Sequence[Node]) -> Node:
-        """The available node with the fewest turns. Looks at every node."""
+        """Scan all nodes and return the available one with the fewest turns."""
         self._settle()
         counts = self._counts
         had = [counts.get(node, -1) for node in nodes]
@@ -106,7 +111,7 @@ class _Rotation:
         return picked
 
     def _settle(self) -> None:
-        """Turn positions back into counts."""
+        """Convert the current position back into per-node counts."""
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):

@@ -1,7 +1,7 @@
-"""ShortestResponse: the node that is expected to answer first, by mean latency and calls in progress.
+"""Load balancing by expected response time.
 
-Dubbo's ``shortestresponse``: the mean of successful calls in a sliding window (30 s) times calls in progress. Weights
-decide among equals.
+Based on Dubbo's `shortestresponse`: the mean latency of successful calls in a 30-second sliding window, multiplied by
+the calls in progress. Weights break ties.
 """
 
 from __future__ import annotations
@@ -19,16 +19,23 @@ REFRESH_S = 0.1
 
 
 class ShortestResponse:
-    """Picks the node with the lowest mean latency x (calls in progress + 1) / share of successful calls.
+    """A load balancer that picks the node with the shortest expected response time.
 
-    A node without a call in the window gets one at once, and no second one while others answer. So a slow node is tried
-    again after its slow calls have left the window. Picks at random among equals, in proportion to their weights; a
-    node of weight 0 gets no calls. Looks at every node. When there are many clients use `PowerOfTwo`: here all of them
-    would pick the same node.
+    The expected time is `mean_latency * (in_flight + 1) / success_rate`. A node with no recent calls receives one call
+    immediately, and no more until it replies, as long as other nodes are replying. A slow node is therefore tried again
+    once its slow calls have left the window.
+
+    Ties are broken randomly, in proportion to the weights. Nodes with weight 0 receive no calls. Every node is checked
+    on each pick. If you have many clients, use `PowerOfTwo` instead, so that they do not all pick the same node.
 
     Args:
-        rng: source of randomness.
-        clock: returns seconds, and never goes back; by default the running loop's.
+        rng: The random number generator.
+        clock: A monotonic clock that returns seconds. Defaults to the running event loop's clock.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=ShortestResponse())
+        ```
     """
 
     def __init__(self, *, rng: random.Random | None = None, clock: Callable[[], float] | None = None) -> None:
@@ -38,7 +45,7 @@ class ShortestResponse:
         self._refresh_at = -math.inf
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The node that is expected to answer first."""
+        """Return the node that is expected to reply first."""
         if len(nodes) == 1:
             return nodes[0]
         now = self._clock()
@@ -69,7 +76,7 @@ class ShortestResponse:
 
 
 def _mean_s(node: Node, now: float) -> float:
-    """The mean time to a success, with the failures before it; 0 when nothing is known."""
+    """Return the mean latency divided by the success rate, or 0 if there is no data."""
     successes, failures, mean_s = node.statistics.window(now)
     if successes:
         return mean_s * (successes + failures) / successes

@@ -1,7 +1,7 @@
-"""SmoothWeighted: round robin by weight, which spreads out the turns of a heavy node.
+"""Smooth weighted round-robin load balancing.
 
-nginx's algorithm (ngx_http_upstream_round_robin.c, 2012): before each pick every node gains its weight as credit. The
-node with the most credit is picked, and pays the sum of all weights.
+This is the nginx algorithm (ngx_http_upstream_round_robin.c, 2012). Before each pick, every node's credit increases by
+its weight. The node with the most credit is picked, and the total weight is subtracted from its credit.
 """
 
 from __future__ import annotations
@@ -13,22 +13,28 @@ from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
 
 GENERATION = 1024
-"""Number of picks in a generation. Nodes that were not given for two generations lose their credit."""
+"""Number of picks per generation. A node that is absent for two generations loses its credit."""
 _MAX_SERVICES = 1024
 
 
 class SmoothWeighted:
-    """Weighted turns without bursts: weights 5, 1, 1 give a a b a c a a.
+    """A weighted round-robin load balancer that spreads each node's turns evenly.
 
-    Turns are counted for each service. Weights are read at each pick, so a changed one takes effect at once. A node
-    that a router or a retry leaves out keeps its credit. Looks at every node.
+    For example, nodes a, b and c with weights 5, 1 and 1 are picked in the order a, a, b, a, c, a, a. Each service has
+    its own rotation, and weight changes take effect immediately. A node keeps its place while a router or a retry
+    excludes it. Every node is checked on each pick.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=SmoothWeighted())
+        ```
     """
 
     def __init__(self) -> None:
         self._services: dict[str, _Credits] = {}
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """The node whose turn it is."""
+        """Return the next node in the weighted rotation."""
         turns = self._services.get(call.method.service)
         if turns is None:
             if len(self._services) >= _MAX_SERVICES:
@@ -47,13 +53,13 @@ class _Credit:
 
 
 class _Credits:
-    """The turns of one service."""
+    """The node credits of one service."""
 
     __slots__ = ("_credits", "_left", "_nodes", "_older", "_recent", "_rotation")
 
     def __init__(self) -> None:
         self._nodes: Sequence[Node] = ()
-        self._credits: list[_Credit] = []  # those of `_nodes`, in their order
+        self._credits: list[_Credit] = []  # parallel to `_nodes`
         self._recent: dict[Node, _Credit] = {}
         self._older: dict[Node, _Credit] = {}
         self._left = GENERATION

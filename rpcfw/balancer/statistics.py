@@ -1,7 +1,7 @@
-"""Statistics: successes, failures and latency of the recent calls of one node.
+"""Success, failure and latency statistics for one node.
 
-No clock: the time is passed in, and never goes back. The latency is Finagle's peak EWMA (its PeakEwma load balancer):
-it rises to that of a slower call at once, and falls with faster ones over `decay_s`.
+The caller passes in a monotonic time. The latency estimate is Finagle's peak EWMA, which rises immediately after a slow
+call and decays over `decay_s`.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ BUCKETS = 10
 
 
 class Statistics(NodeLoad):
-    """Counts of the last `window_s` seconds in `BUCKETS` parts, and the latency.
+    """Call counts and latency for one node, over a sliding window of `window_s` seconds.
 
     Attributes:
-        in_flight: calls in progress.
-        consecutive_failures: since the last success.
-        successes: total number.
-        failures: total number.
-        total_s: total duration of the successes.
-        peak_s: the peak EWMA at `seen_at`; 0 before the first call.
-        seen_at: when the last call ended; minus infinity before the first.
-        decay_s: the time in which the latency falls to `1 / e`.
-        picked_at: when `PowerOfTwo` last picked the node; minus infinity before the first time.
+        in_flight: The number of calls in progress.
+        consecutive_failures: The number of failures since the last success.
+        successes: The total number of successful calls.
+        failures: The total number of failed calls.
+        total_s: The total duration of the successful calls.
+        peak_s: The peak EWMA latency at `seen_at`. Initially 0.
+        seen_at: The time at which the last call finished. Initially `-math.inf`.
+        decay_s: The time over which the latency decays by a factor of e.
+        picked_at: The time at which `PowerOfTwo` last picked the node. Initially `-math.inf`.
     """
 
     __slots__ = (
@@ -52,7 +52,7 @@ class Statistics(NodeLoad):
         self.total_s = 0.0
         self.decay_s = decay_s
         self._bucket_s = window_s / BUCKETS
-        # complete ones, the newest last: number, successes, failures, total duration of the successes
+        # Completed buckets, oldest first: (number, successes, failures, total duration of the successes).
         self._buckets: list[tuple[int, int, int, float]] = []
         self.forget()
 
@@ -60,7 +60,7 @@ class Statistics(NodeLoad):
         return state_of(self, plain.NodeLoad)
 
     def succeeded(self, now: float, latency_s: float) -> None:
-        """A call has succeeded, or failed with an error that is not the node's fault."""
+        """Record a call that succeeded, or that failed with an error not caused by the node."""
         if now >= self._bucket_ends:
             self._turn(now)
         self.successes += 1
@@ -74,7 +74,7 @@ class Statistics(NodeLoad):
         self.seen_at = now
 
     def failed(self, now: float, latency_s: float) -> None:
-        """A call has failed, and it is the node's fault. Failing quickly does not lower its latency."""
+        """Record a failure caused by the node. A fast failure does not lower the latency estimate."""
         if now >= self._bucket_ends:
             self._turn(now)
         self.failures += 1
@@ -83,13 +83,13 @@ class Statistics(NodeLoad):
         self.seen_at = now
 
     def latency_s(self, now: float) -> float:
-        """The peak EWMA, which falls while no calls end; 0 before the first call."""
+        """Return the peak EWMA latency, which decays while no calls finish. Returns 0 before the first call."""
         if self.peak_s == 0.0:
             return 0.0
         return self.peak_s * _exp((self.seen_at - now) / self.decay_s)
 
     def window(self, now: float) -> tuple[int, int, float]:
-        """Successes, failures and mean latency of the successes (0 without any) in the window."""
+        """Return the window's success count, failure count, and mean latency of successful calls (0 if none)."""
         oldest = int(now / self._bucket_s) - BUCKETS
         successes, failures, total_s = 0, 0, 0.0
         for number, good, bad, latency_s in (*self._buckets, self._present()):
@@ -100,14 +100,14 @@ class Statistics(NodeLoad):
         return successes, failures, total_s / successes if successes else 0.0
 
     def forget(self) -> None:
-        """Begin anew, as after a restart. Calls in progress still count."""
+        """Reset the window and the latency, for example after the node restarts. Calls in progress still count."""
         self.consecutive_failures = 0
         self.peak_s, self.seen_at = 0.0, -math.inf
         self._buckets.clear()
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:
-        """The present bucket, which is not complete."""
+        """Return the current, incomplete bucket."""
         good, bad = self.successes - self._successes_before, self.failures - self._failures_before
         return self._bucket, good, bad, self.total_s - self._total_before_s
 
@@ -117,7 +117,7 @@ class Statistics(NodeLoad):
         self._total_before_s = self.total_s
 
     def _turn(self, now: float) -> None:
-        """Begin the bucket of this time."""
+        """Start the bucket that contains `now`."""
         number = int(now / self._bucket_s)
         self._buckets = [
             bucket for bucket in (*self._buckets, self._present()) if bucket[0] > number - BUCKETS

@@ -1,4 +1,4 @@
-"""WeightedRandom: a random node, in proportion to the weights."""
+"""Weighted random load balancing."""
 
 from __future__ import annotations
 
@@ -11,15 +11,22 @@ from rpcfw.balancer.policy import Node, pick_weighted
 
 
 class WeightedRandom:
-    """Picks a random node, in proportion to the weights; all are equal when all weights are 0. Keeps no state.
+    """A stateless load balancer that picks a random node in proportion to its weight.
+
+    If all weights are 0, all nodes are equally likely.
 
     Args:
-        rng: source of randomness.
+        rng: The random number generator.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, balancer=WeightedRandom())
+        ```
     """
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
         self._random = (rng or new_rng()).random
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """A random node. Weights are read each time, since they grow while nodes warm up."""
+        """Return a random node. Weights are read on each call, because they increase during warm-up."""
         return pick_weighted(nodes, self._random)

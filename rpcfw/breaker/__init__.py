@@ -1,4 +1,4 @@
-"""Circuit breakers, one policy per file. No I/O, no clock; `_client.cluster` has one for each node or method."""
+"""Circuit breaker policies. They do no I/O and read no clock. The cluster creates one per node or method."""
 
 from rpcfw.breaker.adaptive_throttle import Adaptive, AdaptiveThrottle
 from rpcfw.breaker.circuit import Recovery

@@ -1,7 +1,7 @@
-"""AdaptiveThrottle: a breaker that refuses about the share of calls that the node has refused lately.
+"""Client-side throttling, which rejects calls locally at about the rate at which the node has been rejecting them.
 
-Source: Beyer et al., "Site Reliability Engineering" (2016), chapter 21, "Client-Side Throttling". The window and the
-least number of requests are those of Kratos.
+See Beyer et al., "Site Reliability Engineering" (2016), chapter 21, "Client-Side Throttling". The default window and
+minimum request count come from Kratos.
 """
 
 from __future__ import annotations
@@ -15,19 +15,24 @@ from rpcfw.breaker.window import BUCKETS, SecondsWindow
 
 
 class AdaptiveThrottle:
-    """Refuses a call with the probability max(0, (requests - k * accepts) / (requests + 1)).
+    """A circuit breaker that rejects a growing fraction of calls as a node's failure rate rises.
 
-    It never opens: some calls always pass, and show when the node has recovered. While it refuses any it counts as
-    half-open. Requests are the calls that have ended and those refused here; accepts are those that did not fail. All
-    tickets are the same, since it does not matter when a call began.
+    A call is rejected with probability `max(0, (requests - k * accepts) / (requests + 1))`. `requests` counts finished
+    and locally rejected calls, and `accepts` counts calls that did not fail. The breaker never opens fully, so it
+    notices when the node recovers. Its state is half-open while it is throttling. All calls receive the same ticket.
 
-    It is made for overloaded nodes: use it with `is_failure_or_overload`.
+    This breaker is designed for overloaded nodes, so use it with `is_failure_or_overload`.
 
     Args:
-        k: calls are refused when more than a share of 1 - 1/k has failed; more than 1. Lower is stricter.
-        window_s: length of the window in seconds.
-        min_requests: with fewer requests in the window no call is refused.
-        rng: source of randomness.
+        k: Throttling starts when the failure rate exceeds `1 - 1/k`. Must be greater than 1. Lower values are stricter.
+        window_s: The length of the sliding window, in seconds.
+        min_requests: The minimum number of requests in the window before any call is rejected.
+        rng: The random number generator.
+
+    Example:
+        ```python
+        throttle = AdaptiveThrottle(k=1.5, window_s=10)
+        ```
     """
 
     __slots__ = ("_k", "_listener", "_min_requests", "_rng", "_tell_after", "_tell_s", "_told", "_window")
@@ -54,15 +59,15 @@ class AdaptiveThrottle:
         self._tell_s = window_s / BUCKETS
 
     def state(self, now: float) -> State:
-        """Closed while it refuses none, else half-open."""
+        """Return `HALF_OPEN` while calls are being throttled, otherwise `CLOSED`."""
         return State.HALF_OPEN if self.refused_share(now) > 0 else State.CLOSED
 
     def permits(self, now: float) -> bool:
-        """True, since any call may pass."""
+        """Return `True`, because this breaker never rejects all calls."""
         return True
 
     def refused_share(self, now: float) -> float:
-        """The probability that a call is refused now: from 0 to less than 1."""
+        """Return the current probability that a call is rejected. It is always less than 1."""
         requests, refused = self._window.count(now)
         surplus = requests - self._k * (requests - refused)
         if surplus <= 0 or requests < self._min_requests:
@@ -70,7 +75,7 @@ class AdaptiveThrottle:
         return surplus / (requests + 1)
 
     def enter(self, now: float) -> int:
-        """1, or 0 when the call is refused."""
+        """Return 1 to allow a call, or 0 to reject it."""
         share = self.refused_share(now)
         if self._told is not State.CLOSED or share:
             self._tell(now, share)
@@ -80,18 +85,18 @@ class AdaptiveThrottle:
         return 1
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call has ended."""
+        """Record the outcome of a call."""
         if failed is not None:
             self._window.add(now, failed)
 
     def retry_at(self, now: float) -> float:
-        """Now."""
+        """Return `now`, because a call may be attempted at any time."""
         return now
 
     def on_change(self, listener: Listener | None) -> None:
-        """Call this listener when it begins to refuse calls and when it stops.
+        """Set the listener to call when throttling starts or stops.
 
-        At most once in a tenth of the window, and only when there are calls.
+        The listener is called at most once per tenth of the window, and only when a call is made.
         """
         self._listener = listener
 

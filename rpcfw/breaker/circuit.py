@@ -1,7 +1,7 @@
-"""Circuit: the states of a breaker, and how it recovers. When it opens is decided by its subclasses.
+"""The circuit breaker state machine and its recovery logic. Subclasses decide when the circuit opens.
 
-The states are those of Nygard, "Release It!" (2007), chapter 5. The time that a circuit stays open doubles with equal
-jitter (Brooker, "Exponential Backoff And Jitter", 2015), by default from 5 to 300 s as in Finagle's failure accrual.
+The states follow Nygard, "Release It!" (2007), chapter 5. The open period doubles with equal jitter (Brooker,
+"Exponential Backoff And Jitter", 2015). By default it grows from 5 to 300 seconds, as in Finagle's failure accrual.
 """
 
 from __future__ import annotations
@@ -18,16 +18,21 @@ _MAX_DOUBLINGS = 60
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Recovery:
-    """How an open breaker finds out whether calls succeed again.
+    """Settings that control how an open circuit breaker recovers.
 
     Attributes:
-        open_s: seconds for which it refuses all calls the first time, at least.
-        max_open_s: the longest such time. It doubles whenever a probe fails, and has a random part, so that many
-            clients do not probe at once. With the same value as `open_s` it is constant.
-        probes: number of calls that may be in progress while it is half-open; at least 1.
-        successes_to_close: number of probes that must succeed in a row to close it; at least 1.
-        probe_timeout_s: after this time another call may take the place of a probe, whose outcome is then ignored. Set
-            it longer than calls take.
+        open_s: The minimum time that the breaker stays open, in seconds.
+        max_open_s: The maximum time that the breaker stays open. The time doubles after each failed probe and includes
+            jitter, so that clients do not all probe at once. Set it equal to `open_s` for a constant time.
+        probes: The maximum number of concurrent probe calls while half-open. Must be at least 1.
+        successes_to_close: The number of consecutive successful probes that close the breaker. Must be at least 1.
+        probe_timeout_s: The time after which another call may replace an unfinished probe, whose outcome is then
+            ignored. Set it higher than your longest call duration.
+
+    Example:
+        ```python
+        ConsecutiveFailures(5, recovery=Recovery(open_s=1, max_open_s=30))
+        ```
     """
 
     open_s: float = 5.0
@@ -54,17 +59,17 @@ DEFAULT_RECOVERY = Recovery()
 
 
 class Circuit:
-    """A breaker that is closed, open or half-open. A subclass counts outcomes in `leave`, and calls `open`.
+    """Base class for circuit breakers. A subclass counts outcomes in `leave()` and calls `open()`.
 
-    While it is closed all calls get the same ticket; each probe gets its own. Tickets only grow, and there is a new one
-    whenever it closes. So the outcome of a call that began before the last change is recognized, and ignored, as is
-    that of a probe whose place was taken.
+    While the circuit is closed, all calls share one ticket. Each probe gets a new ticket, and so does each new closed
+    period. This lets the breaker ignore replaced probes and calls that started before the last state change.
 
     Attributes:
-        closed: calls pass, and the subclass counts their outcomes.
-        needs_successes: `leave` is to be called for a success while it is closed; else it would change nothing.
-        ticket: of calls while it is closed; else of the last probe.
-        listener: called at each change.
+        closed: Whether the circuit is closed.
+        needs_successes: Whether `leave()` must be called for successful calls while the circuit is closed. If false,
+            those calls can be skipped.
+        ticket: The shared ticket while closed, otherwise the ticket of the latest probe.
+        listener: The function to call on each state change.
     """
 
     __slots__ = (
@@ -86,27 +91,27 @@ class Circuit:
         self.ticket = 1
         self.listener: Listener | None = None
         self._recovery = recovery
-        self._rng = rng  # made when first needed, since most circuits never open
+        self._rng = rng  # created lazily, since most circuits never open
         self._half_open = False
         self._retry_at = 0.0
         self._openings = 0  # since it was last closed
         self._successes = 0
-        self._probes: dict[int, float] = {}  # from tickets to when they time out, the earliest first
+        self._probes: dict[int, float] = {}  # ticket -> timeout time, earliest first
 
     def state(self, now: float) -> State:
-        """The present state."""
+        """Return the current state."""
         if self.closed:
             return State.CLOSED
         return State.OPEN if now < self._retry_at else State.HALF_OPEN
 
     def permits(self, now: float) -> bool:
-        """Whether `enter` would let a call pass now."""
+        """Return whether `enter()` would allow a call now."""
         if self.closed:
             return True
         return now >= self._retry_at and self._has_place(now)
 
     def enter(self, now: float) -> int:
-        """The ticket of a call, or 0 when it is refused."""
+        """Return a ticket for a call, or 0 if the call is rejected."""
         if self.closed:
             return self.ticket
         if now < self._retry_at:
@@ -118,13 +123,13 @@ class Circuit:
             return 0
         probes = self._probes
         if len(probes) == self._recovery.probes:
-            del probes[next(iter(probes))]  # overdue
+            del probes[next(iter(probes))]  # replace the probe that timed out
         self.ticket += 1
         probes[self.ticket] = now + self._recovery.probe_timeout_s
         return self.ticket
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call has ended that did not begin in the present closed time: it counts if it is a probe."""
+        """Record a call that did not start in the current closed period. Only probes are counted."""
         if self._probes.pop(ticket, None) is None or failed is None:
             return
         if failed:
@@ -135,15 +140,15 @@ class Circuit:
             self._close()
 
     def retry_at(self, now: float) -> float:
-        """When it will be half-open; `now` if it is closed."""
+        """Return the time at which the circuit becomes half-open, or `now` if it is not open."""
         return now if self.closed else max(now, self._retry_at)
 
     def on_change(self, listener: Listener | None) -> None:
-        """Call this listener at each change."""
+        """Set the listener to call on each state change."""
         self.listener = listener
 
     def open(self, now: float, why: str) -> None:
-        """Refuse calls for a while."""
+        """Open the circuit and reject calls until the backoff period ends."""
         before = State.CLOSED if self.closed else State.HALF_OPEN
         open_s = self._open_s()
         self._openings += 1

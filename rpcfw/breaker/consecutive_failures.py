@@ -1,7 +1,4 @@
-"""ConsecutiveFailures: a breaker that opens after several failures in a row, as in Finagle and TarsGo.
-
-It finds nodes that have died. `FailureRatio` finds those that fail now and then.
-"""
+"""A circuit breaker that opens after consecutive failures, as in Finagle and TarsGo."""
 
 from __future__ import annotations
 
@@ -11,12 +8,19 @@ from rpcfw.breaker.circuit import DEFAULT_RECOVERY, Circuit, Recovery
 
 
 class ConsecutiveFailures(Circuit):
-    """Opens when `failures` calls in a row have failed.
+    """A circuit breaker that opens after a number of consecutive failures.
+
+    Use it to detect nodes that are down. For intermittent failures, use `FailureRatio`.
 
     Args:
-        failures: at least 1.
-        recovery: how it closes again.
-        rng: source of the jitter.
+        failures: The number of consecutive failures that open the breaker. Must be at least 1.
+        recovery: The settings for closing the breaker again.
+        rng: The random number generator for jitter.
+
+    Example:
+        ```python
+        breaker = ConsecutiveFailures(3, recovery=Recovery(open_s=1))
+        ```
     """
 
     __slots__ = ("_failures", "_streak")
@@ -32,7 +36,7 @@ class ConsecutiveFailures(Circuit):
         self.needs_successes = False
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call with that ticket has ended."""
+        """Record the outcome of a call, and open the breaker if the failure limit is reached."""
         if ticket != self.ticket or not self.closed:
             super().leave(now, ticket, failed)
         elif failed:

@@ -1,4 +1,4 @@
-"""Which errors count as failures of a node, for breakers, balancers and ejection. What follows is decided there."""
+"""Classifies which errors count as node failures for circuit breakers, balancers and outlier ejection."""
 
 from __future__ import annotations
 
@@ -7,25 +7,33 @@ from collections.abc import Callable
 from rpcfw.errors import Code, Origin, RpcError, ServiceError
 
 FailureClassifier = Callable[[BaseException | None], "bool | None"]
-"""From the error of a call, or None for a result: True for a failure, False for a success, None for neither."""
+"""A function that classifies the outcome of a call.
+
+It takes the call's exception, or `None` for a result. It returns `True` for a failure, `False` for a success, or `None`
+to ignore the call.
+"""
 Judge = FailureClassifier  # the older name
 
 FAILURE_CODES = frozenset(
     (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNKNOWN, Code.DATA_LOSS)
 )
-"""Codes that count as failures of the node.
+"""The error codes that count as node failures.
 
-UNKNOWN stands for an undeclared exception of a handler. It may be due to a single request, but a node that has lost its
-database also raises such errors, and raises them quickly, so that a balancer would prefer it. Declare errors that are
-expected in ``raises=[...]``: they do not count.
+`UNKNOWN` means that a handler raised an undeclared exception. A single bad request can cause this, but so can a node
+that has lost its database. Such a node fails quickly, so a balancer would otherwise prefer it. Declare expected errors
+in `raises=[...]` to keep them from counting as failures.
 """
 
 _NEITHER = frozenset((Code.CANCELLED, Code.RESOURCE_EXHAUSTED))
-"""Codes that count neither as failures nor as successes: a cancelled call has no outcome, and a busy node works."""
+"""Error codes that are ignored: a cancelled call has no outcome, and a busy node is still working."""
 
 
 def failure_codes(*codes: Code) -> FailureClassifier:
-    """A classifier like `is_failure`, for which these codes are failures. Raises ValueError without any code."""
+    """Return a classifier like `is_failure` that treats the given error codes as failures.
+
+    Raises:
+        ValueError: If no codes are given.
+    """
     if not codes:
         raise ValueError("failure_codes() needs at least one code, as in failure_codes(Code.UNAVAILABLE)")
     failing = frozenset(codes)
@@ -50,15 +58,16 @@ _classify_with_overload = failure_codes(*FAILURE_CODES, Code.RESOURCE_EXHAUSTED)
 
 
 def is_failure(error: BaseException | None) -> bool | None:
-    """Whether the outcome of a call counts as a failure of its node.
+    """Return whether the outcome of a call counts as a node failure.
 
-    True: the codes in `FAILURE_CODES`, which include lost connections and deadlines that passed without a reply.
-    False: a result, a declared error, and other codes that the node answered with, such as INVALID_ARGUMENT.
-    None, for neither: calls that were cancelled or never left this process, and nodes that are too busy.
+    Returns:
+        `True` for the codes in `FAILURE_CODES`, which include lost connections and timeouts. `False` for a result, a
+            declared error, or another error reply such as `INVALID_ARGUMENT`. `None` if the call was cancelled, was
+            never sent, or was rejected by a busy node.
     """
     return _classify(error)
 
 
 def is_failure_or_overload(error: BaseException | None) -> bool | None:
-    """Like `is_failure`, but a node that is too busy (RESOURCE_EXHAUSTED) counts as failed. For `AdaptiveThrottle`."""
+    """Classify an outcome like `is_failure`, but also count `RESOURCE_EXHAUSTED`. Use this with `AdaptiveThrottle`."""
     return _classify_with_overload(error)

@@ -1,7 +1,4 @@
-"""FailureRatio: a breaker that opens when too many of the recent calls have failed, as in Hystrix, Kitex and TarsGo.
-
-It also finds nodes that fail only now and then, for which `ConsecutiveFailures` does not open.
-"""
+"""A circuit breaker based on the recent failure rate, as in Hystrix, Kitex and TarsGo."""
 
 from __future__ import annotations
 
@@ -12,15 +9,23 @@ from rpcfw.breaker.window import CallsWindow, SecondsWindow
 
 
 class FailureRatio(Circuit):
-    """Opens when a share of `ratio` of the recent calls has failed.
+    """A circuit breaker that opens when the recent failure rate reaches `ratio`.
+
+    Unlike `ConsecutiveFailures`, it also detects nodes that fail intermittently.
 
     Args:
-        ratio: more than 0, at most 1.
-        window_s: length of the window in seconds, if `last` is not given.
-        last: number of calls in the window, whatever their age; Kitex uses 200.
-        min_calls: with fewer calls in the window it does not open; at least 1, and no more than `last`.
-        recovery: how it closes again.
-        rng: source of the jitter.
+        ratio: The failure rate that opens the breaker, greater than 0 and at most 1.
+        window_s: The length of the sliding window, in seconds. Ignored if `last` is set.
+        last: Use a window of this many calls instead of a time window. Kitex uses 200.
+        min_calls: The minimum number of calls in the window before the breaker can open. Must be at least 1 and at most
+            `last`.
+        recovery: The settings for closing the breaker again.
+        rng: The random number generator for jitter.
+
+    Example:
+        ```python
+        breaker = FailureRatio(0.3, window_s=30)
+        ```
     """
 
     __slots__ = ("_min_calls", "_ratio", "_window", "_within")
@@ -46,13 +51,13 @@ class FailureRatio(Circuit):
         self._within = "" if last is not None else f" in {window_s:g} s"
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call with that ticket has ended."""
+        """Record the outcome of a call, and open the breaker if the failure rate is too high."""
         if ticket != self.ticket or not self.closed:
             super().leave(now, ticket, failed)
         elif failed is not None:
             self._window.add(now, failed)
             calls, bad = self._window.count(now)
-            # after a success, too: with it there may be enough calls
+            # Check after a success too, because it may bring the count up to `min_calls`.
             if bad and calls >= self._min_calls and bad >= self._ratio * calls:
                 self._window.clear()
                 self.open(now, f"of the last {calls} calls{self._within} {bad} failed")

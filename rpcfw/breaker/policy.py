@@ -1,4 +1,4 @@
-"""The protocol of circuit breakers, which refuse calls to a node that fails, and let a few pass as probes."""
+"""The circuit breaker protocol. A breaker rejects calls to a failing node and allows a few probe calls."""
 
 from __future__ import annotations
 
@@ -11,50 +11,50 @@ class State(enum.Enum):
     """The state of a breaker."""
 
     CLOSED = "closed"
-    """Calls pass."""
+    """Calls are allowed."""
     OPEN = "open"
-    """Calls are refused."""
+    """Calls are rejected."""
     HALF_OPEN = "half-open"
-    """A few calls pass, as probes."""
+    """A limited number of probe calls are allowed."""
 
 
 Listener = Callable[[State, State, str], None]
-"""Is told of a change: where the breaker stood, where it stands, and why in words. Must not block or raise."""
+"""A callback that receives the old state, the new state and a reason. It must not block or raise."""
 
 
 class Breaker(Protocol):
-    """Watches the calls to one endpoint, or to one of its methods. No clock: the time is passed in, in seconds.
+    """The protocol for a circuit breaker that guards one endpoint or one of its methods.
 
-    Each `enter` that lets a call pass is followed by one `leave` with the ticket that it returned. The ticket tells
-    probes from calls that began before the breaker opened, and may end much later.
+    The caller passes in the current time in seconds. Each successful `enter()` is followed by one `leave()` with the
+    returned ticket. The ticket distinguishes probes from slow calls that started before the breaker opened.
     """
 
     def state(self, now: float) -> State:
-        """The present state."""
+        """Return the current state."""
         ...
 
     def permits(self, now: float) -> bool:
-        """Whether `enter` may let a call pass now. Changes nothing."""
+        """Return whether `enter()` may allow a call now, without changing any state."""
         ...
 
     def enter(self, now: float) -> int:
-        """Ask to make a call. Returns its ticket, at least 1, or 0 when the call is refused."""
+        """Request permission for a call. Return a positive ticket, or 0 if the call is rejected."""
         ...
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """A call has ended; `failed` is None if it counts neither as a failure nor as a success.
+        """Record the outcome of a call. `failed` is `None` if the call is neither a failure nor a success.
 
-        When the reply is a stream, call this at the first item.
+        For a streaming reply, call this when the first item arrives.
         """
         ...
 
     def retry_at(self, now: float) -> float:
-        """When calls will pass again: later than `now` while it is open, else `now`.
+        """Return the time at which an open breaker will allow calls again.
 
-        It is also `now` for a half-open breaker that refuses calls until a probe has ended.
+        Returns `now` if the breaker is not open, even if it is half-open and waiting for a probe to finish.
         """
         ...
 
     def on_change(self, listener: Listener | None) -> None:
-        """Call this listener, in place of an earlier one, at each change; this happens within `enter` and `leave`."""
+        """Set the listener to call from `enter()` and `leave()` on each state change, replacing any previous one."""
         ...

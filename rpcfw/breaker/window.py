@@ -1,4 +1,4 @@
-"""Counts of recent calls and failures: over the last seconds, or over the last calls. Breakers decide by them."""
+"""Time-based and count-based sliding windows of call outcomes, used by circuit breakers."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ BUCKETS = 10
 
 
 class SecondsWindow:
-    """Counts over the last `window_s` seconds, in `BUCKETS` parts.
+    """A sliding window over the last `window_s` seconds, divided into `BUCKETS` buckets.
 
-    The present part is not complete, so the window covers between nine tenths of its length and all of it.
+    The current bucket is incomplete, so the window covers between 90% and 100% of its length.
     """
 
     __slots__ = ("_calls", "_calls_before", "_failed", "_failed_before", "_marks", "_number", "_per_s")
@@ -17,12 +17,12 @@ class SecondsWindow:
         if not window_s > 0:
             raise ValueError(f"window_s={window_s!r} must be more than 0 seconds")
         self._per_s = BUCKETS / window_s
-        self._number = 0  # of the present bucket
-        self._calls = 0  # total numbers; those from before the window are subtracted
+        self._number = 0  # number of the current bucket
+        self._calls = 0  # running totals; the totals at the start of the window are subtracted
         self._failed = 0
         self._calls_before = 0
         self._failed_before = 0
-        self._marks = [(0, 0)] * BUCKETS  # both numbers at the beginning of each bucket
+        self._marks = [(0, 0)] * BUCKETS  # (calls, failures) at the start of each bucket
 
     def add(self, now: float, failed: bool) -> None:
         """Count a call."""
@@ -34,14 +34,14 @@ class SecondsWindow:
             self._failed += 1
 
     def count(self, now: float) -> tuple[int, int]:
-        """Calls in the window, and how many of them failed."""
+        """Return the number of calls and the number of failures in the window."""
         number = int(now * self._per_s)
         if number > self._number:
             self._move(number)
         return self._calls - self._calls_before, self._failed - self._failed_before
 
     def clear(self) -> None:
-        """Forget all."""
+        """Empty the window."""
         self._calls_before, self._failed_before = mark = self._calls, self._failed
         self._marks = [mark] * BUCKETS
 
@@ -54,7 +54,7 @@ class SecondsWindow:
 
 
 class CallsWindow:
-    """Counts over the last `size` calls, whatever their age."""
+    """A sliding window over the last `size` calls, regardless of their age."""
 
     __slots__ = ("_at", "_calls", "_failed", "_outcomes")
 
@@ -76,10 +76,10 @@ class CallsWindow:
         self._at = at + 1 if at + 1 < len(outcomes) else 0
 
     def count(self, now: float) -> tuple[int, int]:
-        """Calls in the window, and how many of them failed."""
+        """Return the number of calls and the number of failures in the window."""
         return self._calls, self._failed
 
     def clear(self) -> None:
-        """Forget all."""
+        """Empty the window."""
         self._outcomes = bytearray(len(self._outcomes))
         self._at = self._calls = self._failed = 0

@@ -1,4 +1,4 @@
-"""Failure detection: lost nodes by their heartbeats, unhealthy ones by their calls. No I/O, no clock."""
+"""Failure detection based on heartbeats and call outcomes. The detectors do no I/O and read no clock."""
 
 from rpcfw.detector.heartbeat_timeout import HeartbeatTimeout, Misses
 from rpcfw.detector.outlier import EjectionDecision, Judgement, Outlier, OutlierRules

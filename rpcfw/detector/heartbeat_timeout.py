@@ -1,4 +1,4 @@
-"""A detector with a fixed timeout: the node counts as lost after a number of missed heartbeats."""
+"""A failure detector with a fixed heartbeat timeout."""
 
 from __future__ import annotations
 
@@ -9,15 +9,23 @@ _BELOW_ONE = math.nextafter(1.0, 0.0)
 
 
 class HeartbeatTimeout:
-    """Suspicion grows linearly, and reaches 1 when `max_missed_heartbeats` intervals have passed since the last
-    heartbeat.
+    """A failure detector that considers a node down after a number of missed heartbeats.
 
-    So a loss is always detected after the same time, however regular the heartbeats were.
+    The suspicion level grows linearly and reaches 1 at the timeout. Detection always takes the same time, regardless of
+    how regular the heartbeats were.
 
     Args:
-        interval_s: seconds between two heartbeats.
-        max_missed_heartbeats: number of intervals without a heartbeat after which the node counts as lost; at least 1.
-        misses: its older name.
+        interval_s: The time between heartbeats, in seconds.
+        max_missed_heartbeats: The number of intervals without a heartbeat before the node is considered down. Must be
+            at least 1.
+        misses: The former name of `max_missed_heartbeats`.
+
+    Example:
+        ```python
+        detector = HeartbeatTimeout(interval_s=1.0)
+        detector.heartbeat(now=10.0)
+        detector.deadline()  # 13.0
+        ```
     """
 
     __slots__ = ("_deadline", "_heard_at", "_span_s")
@@ -41,13 +49,13 @@ class HeartbeatTimeout:
         self._deadline = math.inf
 
     def heartbeat(self, now: float) -> None:
-        """The node was alive at that time."""
+        """Record a heartbeat received at `now`."""
         if now > self._heard_at:
             self._heard_at = now
             self._deadline = now + self._span_s
 
     def suspicion(self, now: float) -> float:
-        """The share of the timeout that has passed."""
+        """Return the time since the last heartbeat as a fraction of the timeout."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = (now - self._heard_at) / self._span_s
@@ -55,7 +63,7 @@ class HeartbeatTimeout:
         return max(1.0, share) if now >= self._deadline else min(_BELOW_ONE, share)
 
     def deadline(self) -> float:
-        """When the timeout ends."""
+        """Return the time at which the node is considered down if no heartbeat arrives."""
         return self._deadline
 
 

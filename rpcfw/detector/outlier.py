@@ -1,7 +1,7 @@
-"""Outlier ejection: which nodes are so much worse than the others that they should get no calls for a while.
+"""Outlier detection: decides which nodes perform so poorly that they should be ejected temporarily.
 
-Failures in a row, success rates and growing times are those of gRPC's proposal A50 and Envoy's outlier detection; the
-panic mode is Finagle's. It only decides: `_client.cluster` keeps calls away from ejected nodes.
+The rules for consecutive failures, success rates and ejection times follow gRPC proposal A50 and Envoy. Panic mode
+follows Finagle. `_client.cluster` applies the decisions.
 """
 
 from __future__ import annotations
@@ -12,36 +12,41 @@ import statistics
 from collections.abc import Iterator
 
 _SLOW_CALLS = 20
-"""The least number of calls for which mean latencies are compared."""
+"""Minimum number of calls for a node's mean latency to be compared."""
 _SLOW_HOSTS = 3
-"""The least number of nodes for which mean latencies are compared: with fewer there is no majority."""
+"""Minimum number of nodes for comparing latencies. With fewer, there is no majority."""
 _NONE: frozenset[str] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OutlierRules:
-    """When a node is ejected and for how long. Times in seconds.
+    """Settings for outlier ejection. All times are in seconds.
 
     Attributes:
-        consecutive: number of failures in a row after which a node is ejected; None to ignore them.
-        interval_s: success rates and latencies are compared at this interval, over the calls since the last time.
-        ejection_s: duration of a first ejection. The second one soon after lasts twice as long, the third three times.
-            Each interval in which the node answers reduces this by one.
-        max_ejection_s: the longest ejection.
-        max_ejected: the share of nodes that may be ejected at a time. Of two or more nodes one may always be, but never
-            all. gRPC allows a tenth, for hundreds of nodes; of five servers two may fail at once.
-        success_rate_stdev: a node is ejected if its success rate is below the average by more than this number of
-            standard deviations; None to ignore success rates.
-        success_rate_margin: and by at least this much, from 0 to 1. Otherwise one failure in 200 calls would be enough
-            when the other nodes had none.
-        min_hosts: the least number of nodes for which success rates are compared.
-        min_requests: the least number of calls to each of them.
-        slow_factor: a node is ejected if its mean latency is more than this number of times the median of all nodes.
-            None, the default, ignores latencies: most balancers avoid a slow node by themselves, and a node may have
-            good reasons to be slower, such as another zone. Use 5, say, with balancers that ignore latency, such as
-            round robin.
-        slow_least_s: and if its mean latency is at least this: a factor means little between microseconds.
-        panic: when fewer than this share of the nodes are left, ejected ones get calls as well: see `panicking`.
+        consecutive: The number of consecutive failures that eject a node, or `None` to disable this check.
+        interval_s: How often to compare success rates and latencies. Each comparison covers the calls since the
+            previous one.
+        ejection_s: The base ejection time, which is multiplied by the node's number of recent ejections. That number
+            decreases by one for each interval with a successful call.
+        max_ejection_s: The maximum ejection time.
+        max_ejected: The maximum fraction of nodes that can be ejected at once. With two or more nodes, one can always
+            be ejected, but never all. The default is higher than gRPC's 10% to suit small clusters.
+        success_rate_stdev: Eject a node whose success rate is more than this many standard deviations below the mean.
+            Use `None` to disable this check.
+        success_rate_margin: The minimum difference from the mean success rate, from 0 to 1. This prevents ejection for
+            a single failure when the other nodes have none.
+        min_hosts: The minimum number of nodes for comparing success rates.
+        min_requests: The minimum number of calls for a node's success rate to be compared.
+        slow_factor: Eject a node whose mean latency exceeds the median of all nodes by this factor. Disabled by
+            default, because most balancers already avoid slow nodes and a node may simply be in another zone. Try 5
+            with balancers that ignore latency, such as round robin.
+        slow_least_s: The minimum mean latency for a node to be ejected as slow.
+        panic: If less than this fraction of nodes is healthy, ejected nodes receive calls too. See `Outlier.panicking`.
+
+    Example:
+        ```python
+        rules = OutlierRules(consecutive=3, slow_factor=5)
+        ```
     """
 
     consecutive: int | None = 5
@@ -85,13 +90,13 @@ DEFAULT_RULES = OutlierRules()
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EjectionDecision:
-    """A node is ejected, or is back.
+    """A decision to eject a node or to restore it.
 
     Attributes:
-        node_id: the node.
-        ejected: True if it was ejected; False if it is back.
-        until: when the ejection ends, or has ended.
-        why: the reason, as text.
+        node_id: The ID of the node.
+        ejected: `True` if the node was ejected, or `False` if it was restored.
+        until: The end time of the ejection.
+        why: A human-readable reason.
     """
 
     node_id: str
@@ -104,9 +109,9 @@ Judgement = EjectionDecision  # the older name
 
 
 class NodeRecord:
-    """The figures of a node: calls since the last comparison, failures in a row, number of ejections.
+    """A node's call counts since the last comparison, its consecutive failures and its number of ejections.
 
-    Calls to an ejected node are not counted, so it has too few of them to be compared.
+    Calls to an ejected node are not counted, so it is left out of comparisons.
     """
 
     __slots__ = ("bad", "good", "streak", "times", "total_s")
@@ -117,19 +122,28 @@ class NodeRecord:
         self.clear()
 
     def clear(self) -> None:
-        """Count from 0 again."""
+        """Reset the counters for a new interval."""
         self.good = self.bad = 0
         self.total_s = 0.0
 
 
 class Outlier:
-    """Watches the calls to all nodes of one service, and decides which nodes are ejected. No clock.
+    """An outlier detector that tracks calls to the nodes of one service and decides which nodes to eject.
 
-    Calls to a node that was not added, or is ejected, are ignored: they may end after the ejection. A node comes back
-    with no failures on record.
+    The caller passes in the current time. Calls to unknown or ejected nodes are ignored, since a call can finish after
+    its node was ejected. A restored node starts with no recorded failures.
 
     Attributes:
-        out: the ejected nodes, and until when they are.
+        out: The IDs of the ejected nodes, mapped to the end time of their ejection.
+
+    Example:
+        ```python
+        outlier = Outlier(OutlierRules(consecutive=1))
+        outlier.add("a")
+        outlier.add("b")
+        outlier.failed("a", now=0.0)
+        outlier.is_ejected("a", now=1.0)  # True
+        ```
     """
 
     __slots__ = ("_next_sweep", "_records", "_rules", "out")
@@ -141,14 +155,15 @@ class Outlier:
         self._next_sweep = 0.0
 
     def add(self, node_id: str) -> None:
-        """Watch a node. May be called again."""
+        """Start tracking a node. Does nothing if the node is already tracked."""
         if node_id not in self._records:
             self._records[node_id] = NodeRecord()
 
     def forget(self, node_id: str) -> list[EjectionDecision]:
-        """Remove a node that is gone or has restarted.
+        """Stop tracking a node that was removed or restarted.
 
-        Returns the nodes that come back, because too many of the remaining ones would be ejected.
+        Returns:
+            Decisions for any nodes that must be restored to stay within `max_ejected`.
         """
         self._records.pop(node_id, None)
         self.out.pop(node_id, None)
@@ -160,9 +175,10 @@ class Outlier:
         return back
 
     def succeeded(self, node_id: str, now: float, latency_s: float, calls: int = 1) -> None:
-        """A call has succeeded, or failed with an error that is not the node's fault.
+        """Record a call that succeeded, or that failed with an error not caused by the node.
 
-        Several calls may be reported together, with their total latency, before the next `failed` and each `sweep`.
+        You can report several calls at once with their total latency, provided you do so before the next `failed()` or
+        `sweep()`.
         """
         record = self._records.get(node_id)
         if record is None or (self.out and self.is_ejected(node_id, now)):
@@ -172,7 +188,7 @@ class Outlier:
         record.total_s += latency_s
 
     def failed(self, node_id: str, now: float) -> EjectionDecision | None:
-        """A call has failed, and it is the node's fault. Returns a decision if that ejects the node."""
+        """Record a failure caused by the node. Return a decision if the node is ejected as a result."""
         record = self._records.get(node_id)
         if record is None or (self.out and self.is_ejected(node_id, now)):
             return None
@@ -184,26 +200,27 @@ class Outlier:
         return self._eject(node_id, now, f"calls that failed in a row: {record.streak}")
 
     def is_ejected(self, node_id: str, now: float) -> bool:
-        """Whether the node is ejected now."""
+        """Return whether a node is currently ejected."""
         return now < self.out.get(node_id, now)
 
     def ejected(self, now: float) -> frozenset[str]:
-        """The nodes that are ejected now."""
+        """Return the IDs of the currently ejected nodes."""
         if not self.out:
             return _NONE
         return frozenset(node_id for node_id, until in self.out.items() if now < until)
 
     def panicking(self, total: int, healthy: int) -> bool:
-        """Whether so few nodes are left, reachable and not ejected, that ejected ones should get calls as well.
+        """Return whether so few nodes are healthy that ejected nodes should receive calls too.
 
-        Then the cause is probably not in the nodes; and if it is, the few that are left could not take all calls.
+        A healthy node is reachable and not ejected. If most nodes fail, the cause is probably elsewhere, and the
+        remaining nodes could not handle all the traffic anyway.
         """
         return healthy < total * self._rules.panic
 
     def sweep(self, now: float) -> list[EjectionDecision]:
-        """Bring back nodes whose ejection is over and, once in each interval, compare the others.
+        """Restore nodes whose ejection has expired and, once per interval, check for new outliers.
 
-        Call it at `next_look`.
+        Call this at the time returned by `next_look()`.
         """
         decisions = [
             EjectionDecision(node_id, False, until, "its time is over")
@@ -224,7 +241,7 @@ class Outlier:
         return decisions
 
     def next_look(self) -> float:
-        """When to call `sweep` next."""
+        """Return the time at which `sweep()` should next be called."""
         return min(self._next_sweep, min(self.out.values(), default=math.inf))
 
     def _compare_success_rates(self, now: float) -> Iterator[EjectionDecision]:
@@ -286,6 +303,6 @@ class Outlier:
         return EjectionDecision(node_id, True, until, f"{why}; it gets no calls for {until - now:.0f} s")
 
     def _most(self) -> int:
-        """The number of nodes that may be ejected."""
+        """Return the maximum number of nodes that may be ejected."""
         total = len(self._records)
         return min(max(1, int(total * self._rules.max_ejected)), total - 1) if total else 0

@@ -1,9 +1,9 @@
-"""PhiAccrual: a detector that learns how regular heartbeats are, and detects a loss sooner the more regular they were.
+"""The phi accrual failure detector, which detects failures sooner when heartbeats have been regular.
 
-Source: Hayashibara, Defago, Yared, Katayama, "The phi accrual failure detector" (2004), with two additions from Akka: a
-pause that is always accepted, and a least deviation. With a phi of 8, a healthy node is suspected once in 10**8
-heartbeats if their intervals are normally distributed. The tail of the distribution is computed exactly; the usual
-approximation is wrong by a factor of ten at phi 8.
+See Hayashibara, Defago, Yared and Katayama, "The phi accrual failure detector" (2004). The acceptable pause and the
+minimum deviation come from Akka. With a threshold of 8 and normally distributed intervals, a healthy node is suspected
+once in 10**8 heartbeats. The tail of the distribution is computed exactly, because the usual approximation is off by a
+factor of ten at phi 8.
 """
 
 from __future__ import annotations
@@ -15,23 +15,30 @@ from statistics import NormalDist
 _BELOW_ONE = math.nextafter(1.0, 0.0)
 _LN_10 = math.log(10.0)
 _FAR = 35.0
-"""At this number of deviations the tail is nearly too small for a float."""
+"""Beyond this many standard deviations, the tail probability is close to float underflow."""
 _MAX_THRESHOLD = 300.0
 """10**-300 is nearly the smallest float."""
 
 
 class PhiAccrual:
-    """Suspicion is phi divided by its threshold.
+    """A failure detector that adapts to the observed intervals between heartbeats.
 
-    Report only regular heartbeats, since it learns the intervals between them. An interval that reached the threshold
-    was an outage, and is not learned.
+    The suspicion level is phi divided by `threshold`. Report only periodic heartbeats, because the detector learns
+    their intervals. An interval that reaches the threshold is treated as an outage and is not learned.
 
     Args:
-        interval_s: the expected interval between two heartbeats, until it has learned some.
-        threshold: the phi at which the node counts as lost; from 1 to 300. Cassandra and Akka use 8.
-        window: number of intervals that are remembered; at least 2.
-        min_std_s: the least standard deviation, which allows for the delays of a busy event loop.
-        acceptable_pause_s: how much later than usual a heartbeat may come without raising suspicion.
+        interval_s: The initial estimate of the time between heartbeats, in seconds.
+        threshold: The phi value at which the node is considered down, from 1 to 300. Cassandra and Akka use 8.
+        window: The number of intervals to keep. Must be at least 2.
+        min_std_s: The minimum standard deviation, which allows for delays in a busy event loop.
+        acceptable_pause_s: How late a heartbeat can be without raising suspicion.
+
+    Example:
+        ```python
+        detector = PhiAccrual(interval_s=1.0)
+        detector.heartbeat(now=10.0)
+        detector.suspicion(now=30.0) >= 1  # True
+        ```
     """
 
     __slots__ = (
@@ -78,16 +85,16 @@ class PhiAccrual:
         self._expected_s = interval_s
         self._heard_at = -math.inf
         self._deadline = math.inf
-        # the first guess is that of Akka: a quarter to both sides
+        # Start with Akka's initial estimate: the expected interval plus and minus 25%.
         self._intervals = deque((interval_s * 0.75, interval_s * 1.25), maxlen=window)
-        self._sum = self._squares = 0.0  # of the differences from the expected interval
+        self._sum = self._squares = 0.0  # sums over the differences from the expected interval
         self._since_exact = 0
         self._mean_s = self._std_s = 0.0
         self._sum_up()
         self._derive()
 
     def heartbeat(self, now: float) -> None:
-        """The node was alive at that time."""
+        """Record a heartbeat received at `now`."""
         if now <= self._heard_at:
             return
         if now < self._deadline < math.inf:
@@ -96,7 +103,7 @@ class PhiAccrual:
         self._deadline = now + self._mean_s + self._pause_s + self._max_y * self._std_s
 
     def suspicion(self, now: float) -> float:
-        """Phi divided by its threshold."""
+        """Return phi divided by the threshold. At 1 or more, the node is considered down."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = self.phi(now) / self._threshold
@@ -104,11 +111,11 @@ class PhiAccrual:
         return max(1.0, share) if now >= self._deadline else min(_BELOW_ONE, share)
 
     def deadline(self) -> float:
-        """When phi will reach its threshold."""
+        """Return the time at which phi reaches the threshold if no heartbeat arrives."""
         return self._deadline
 
     def phi(self, now: float) -> float:
-        """-log10 of the probability that a healthy node is silent for this long; 0 before the first heartbeat."""
+        """Return -log10 of the probability that a healthy node is silent this long, or 0 before the first heartbeat."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         return _nines((now - self._heard_at - self._mean_s - self._pause_s) / self._std_s)
@@ -131,7 +138,7 @@ class PhiAccrual:
         self._derive()
 
     def _sum_up(self) -> None:
-        """Compute the sums anew, so that rounding errors do not add up."""
+        """Recompute the sums, so that rounding errors do not accumulate."""
         differences = [interval_s - self._expected_s for interval_s in self._intervals]
         self._sum = math.fsum(differences)
         self._squares = math.fsum(difference * difference for difference in differences)
@@ -145,7 +152,7 @@ class PhiAccrual:
 
 
 def _nines(y: float) -> float:
-    """-log10 of the normal distribution's tail beyond y deviations."""
+    """Return -log10 of the normal distribution's tail probability beyond `y` standard deviations."""
     if y < _FAR:
         return 0.0 - math.log10(math.erfc(y / math.sqrt(2)) / 2)
     z = 1.0 / (y * y)

@@ -1,4 +1,4 @@
-"""The protocol of failure detectors, which decide by the times of heartbeats whether a node is lost."""
+"""The protocol for heartbeat-based failure detectors."""
 
 from __future__ import annotations
 
@@ -6,19 +6,23 @@ from typing import Protocol
 
 
 class FailureDetector(Protocol):
-    """Watches the heartbeats of one node. No clock: the time is passed in, in seconds, and never goes back.
+    """The protocol for detecting the failure of one node from its heartbeats.
 
-    Before the first heartbeat nothing is known: `suspicion` is 0, and `deadline` is `math.inf`.
+    The caller passes in a monotonic time in seconds. Before the first heartbeat, `suspicion()` returns 0 and
+    `deadline()` returns `math.inf`.
     """
 
     def heartbeat(self, now: float) -> None:
-        """The node was alive at that time. May be called again with the same time."""
+        """Record a heartbeat received at `now`. May be called repeatedly with the same time."""
         ...
 
     def suspicion(self, now: float) -> float:
-        """Rises from 0 after a heartbeat; from 1 on, which it reaches at `deadline`, the node counts as lost."""
+        """Return the suspicion level, which rises from 0 after a heartbeat.
+
+        At 1 or more, the node is considered down.
+        """
         ...
 
     def deadline(self) -> float:
-        """When `suspicion` will reach 1 if no heartbeat comes; `math.inf` for never."""
+        """Return the time at which the suspicion level reaches 1 if no heartbeat arrives, or `math.inf` if never."""
         ...

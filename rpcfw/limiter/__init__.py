@@ -1,6 +1,6 @@
-"""Limits on calls in progress and on calls per second, one per file, and what they measure. Middleware applies them.
+"""Concurrency and rate limiting algorithms, and the measurements they rely on. Middleware applies them to calls.
 
-No I/O and no clock: the time is passed in. Only `LagMeter` uses the running loop.
+They do no I/O, and the caller passes in the time. Only `LagMeter` and `Turns` use the event loop.
 """
 
 from rpcfw.limiter.budget import RetryBudget

@@ -1,8 +1,7 @@
-"""RetryBudget: limits retries to a share of the calls, so that they do not make an outage worse.
+"""Limits retries to a fraction of all calls, so that they do not make an outage worse.
 
-A token bucket without a clock: the time is passed in. After Finagle's RetryBudget (a share of the calls in a window,
-and a reserve) and the retry throttling of gRPC's A6. Here only a retry that reached a server costs a token. Whether an
-error is worth a retry, and after which wait, is decided by the middleware `Retry`.
+Based on Finagle's RetryBudget and the retry throttling in gRPC proposal A6, except that only retries that reach a
+server cost a token. The caller passes in the time. The `Retry` middleware decides which errors to retry and when.
 """
 
 from __future__ import annotations
@@ -14,28 +13,32 @@ from rpcfw._core.speedups import PendingDeposits, plain
 from rpcfw._core.speedups.plain import state_of
 
 _PARTS = 10
-"""Calls are counted for each tenth of the window, so that old ones are forgotten a tenth at a time."""
+"""Number of buckets in the window. Old calls expire one bucket at a time."""
 
 
 class RetryBudget(PendingDeposits):
-    """A bucket of tokens, one for each retry.
+    """A token bucket that limits retries to a fraction of all calls.
 
-    Each call adds `ratio` tokens; each retry that reached a server takes one. So when every call fails, servers get at
-    most ``1 + ratio`` times the calls that users make, and the reserve once.
+    Each call adds `ratio` tokens, and each retry that reaches a server takes one. If every call fails, servers receive
+    at most `1 + ratio` times the original traffic, plus the initial reserve.
 
-    Several middleware may share a budget, such as `Retry` and `Hedge` of one client. Only the one that makes the first
-    attempts calls `deposit`, so that no call counts twice.
+    Several middleware, such as `Retry` and `Hedge`, can share a budget. Only the one that makes the first attempts
+    should call `deposit()`, so that no call is counted twice.
 
     Args:
-        ratio: retries per call, at least 0; 0.1 is one in ten.
-        reserve: tokens at the start, and the least capacity: for clients that make few calls. `math.inf` removes the
-            limit.
-        window_s: the bucket holds at most what the calls of the last `window_s` seconds have added, or the reserve if
-            that is more.
+        ratio: The allowed number of retries per call. For example, 0.1 allows one retry per ten calls.
+        reserve: The initial number of tokens and the minimum capacity, which lets low-traffic clients retry. Use
+            `math.inf` to remove the limit.
+        window_s: The bucket holds at most the tokens added during this many seconds, or `reserve` if that is larger.
 
     Attributes:
-        untold: calls that are not deposited yet. Adding to this is cheaper than a `deposit` for each call; a
-            ``deposit(now, 0)`` now and then settles them.
+        untold: The number of calls that have not been deposited yet. Incrementing this is cheaper than calling
+            `deposit()` for each call. Call `deposit(now, 0)` periodically to add their tokens.
+
+    Example:
+        ```python
+        rpcfw.connect(url, middleware=[Retry(budget=RetryBudget(0.2, reserve=10))])
+        ```
     """
 
     __slots__ = (
@@ -60,57 +63,57 @@ class RetryBudget(PendingDeposits):
         self.reserve = reserve
         self._tokens = reserve
         self._part_s = window_s / _PARTS
-        self._counts = [0] * _PARTS  # calls of the past parts of the window, the oldest first
+        self._counts = [0] * _PARTS  # calls per completed bucket, oldest first
         self._past = 0  # the sum of `_counts`
-        self._current = 0  # calls of the present part, without the untold ones
+        self._current = 0  # calls in the current bucket, excluding pending deposits
         self.untold = 0
-        self._next = -math.inf  # when the present part ends
+        self._next = -math.inf  # end time of the current bucket
 
     def __getstate__(self) -> tuple[Any, dict[str, Any]]:
         return state_of(self, plain.PendingDeposits)
 
     def deposit(self, now: float, calls: int = 1) -> None:
-        """Add the tokens for this number of calls. Retries are not counted."""
+        """Add the tokens for a number of calls. Do not count retries."""
         if now >= self._next:
             self._turn(now)
         self.untold += calls
         self._settle()
 
     def withdraw(self, now: float) -> bool:
-        """Take a token for a retry. False if there is none: do not retry. Call `refund` if it reached no server."""
+        """Take a token for a retry and return whether one was available. Call `refund()` if the retry is never sent."""
         if now >= self._next:
             self._turn(now)
         self._settle()
-        if self._tokens < 1.0 - 1e-9:  # a sum of many ratios is a little off
+        if self._tokens < 1.0 - 1e-9:  # allow for accumulated rounding errors
             return False
         self._tokens -= 1.0
         return True
 
     def refund(self) -> None:
-        """Give back the token of a retry that reached no server."""
+        """Return the token of a retry that did not reach a server."""
         self._settle()
         self._tokens = min(self._tokens + 1.0, self.capacity)
 
     @property
     def capacity(self) -> float:
-        """The most tokens that it can hold, as of the last call of a method that was given the time."""
+        """The maximum number of tokens, as of the latest time passed to the budget."""
         return max(self.reserve, self.ratio * (self._past + self._current + self.untold))
 
     def tokens(self, now: float) -> float:
-        """The number of retries that are possible now."""
+        """Return the number of retries that are currently allowed."""
         if now >= self._next:
             self._turn(now)
         self._settle()
         return self._tokens
 
     def _settle(self) -> None:
-        """Add the tokens of the untold calls. Adding them together or one by one gives the same number of tokens."""
+        """Add the tokens for pending deposits. The result is the same as adding them one at a time."""
         calls, self.untold = self.untold, 0
         self._current += calls
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)
 
     def _turn(self, now: float) -> None:
-        """Begin the next part of the window, and forget the parts that are too old. Untold calls count as made now."""
+        """Start the next bucket and drop the expired ones. Pending deposits count towards the new bucket."""
         behind_s = now - self._next
         passed = 1 + int(min(behind_s / self._part_s, _PARTS))
         counts = [*self._counts, self._current, *[0] * (passed - 1)]

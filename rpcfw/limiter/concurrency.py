@@ -1,7 +1,7 @@
-"""Slots for calls in progress, and a queue for calls that wait for one.
+"""Concurrency slots with a priority queue for waiting calls.
 
-No I/O and no clock: a waiting call leaves a function to be called. The highest priority is served first, and each
-priority in the order of arrival.
+This module does no I/O and reads no clock. Waiting calls are woken by a callback, by priority and then in arrival
+order.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ _NORMAL, _CRITICAL = Priority.NORMAL, Priority.CRITICAL
 
 
 class Ticket:
-    """A call that waits for a slot.
+    """The queue entry of a call that is waiting for a slot.
 
     Attributes:
-        granted: None while it waits; then True with a slot, or False if a call of higher priority took its place.
+        granted: `None` while waiting, `True` once the call has a slot, or `False` if a higher-priority call displaced
+            it.
     """
 
     __slots__ = ("granted", "priority", "wake")
@@ -34,17 +35,28 @@ class Ticket:
 
 
 class Concurrency:
-    """`limit` slots. Each `enter` that returns True, and each ticket granted, is followed by one `leave`.
+    """A pool of concurrency slots with priorities and an optional queue.
 
-    Sheddable calls get at most `SHEDDABLE_SHARE` of the slots. Once there has been a critical call, the last tenth is
-    reserved for these. Shares are rounded up, so that a small limit still has a slot for each priority.
+    Call `leave()` once for each successful `enter()` and each granted ticket. Sheddable calls may use at most 80% of
+    the slots. Once a critical call has been seen, 10% are reserved for critical calls. Each priority's limit is rounded
+    up, so it always has at least one slot.
 
     Args:
-        limit: number of slots, at least 1.
-        queue: number of calls that may wait.
+        limit: The number of slots. Must be at least 1.
+        queue: The maximum number of waiting calls.
 
     Attributes:
-        running: number of slots in use.
+        running: The number of slots in use.
+
+    Example:
+        ```python
+        slots = Concurrency(10)
+        if slots.enter():
+            try:
+                await work()
+            finally:
+                slots.leave()
+        ```
     """
 
     __slots__ = (
@@ -71,7 +83,7 @@ class Concurrency:
 
     @property
     def limit(self) -> int:
-        """Number of slots. May be changed at any time; calls in progress go on."""
+        """The number of slots. You can change it at any time without affecting calls in progress."""
         return self._limit
 
     @limit.setter
@@ -90,15 +102,18 @@ class Concurrency:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a call waits."""
+        """Whether any call is waiting."""
         return self.queue > 0 and any(self._queues)
 
     def ceiling(self, priority: Priority) -> int:
-        """Number of slots that calls of that priority may fill."""
+        """Return the number of slots that calls with the given priority may use."""
         return self._ceilings[priority]
 
     def enter(self, priority: Priority = _NORMAL) -> bool:
-        """Take a slot; whether there was one for that priority. If so, no call of the same or a higher one waits."""
+        """Take a slot and return whether one was free.
+
+        This never overtakes a waiting call of equal or higher priority.
+        """
         if priority is _CRITICAL and not self._has_critical:
             self._has_critical = True
             self.limit = self._limit
@@ -108,10 +123,10 @@ class Concurrency:
         return True
 
     def leave(self, now: float = math.nan) -> None:
-        """Give a slot back, which goes to the next call in the queue.
+        """Release a slot and pass it to the next waiting call.
 
         Args:
-            now: the time, for the estimate of `expected_wait_s`; needed only if it `is_awaited`.
+            now: The current time, used to estimate `expected_wait_s()`. Only needed if `is_awaited` is true.
         """
         self.running -= 1
         if self.is_awaited:
@@ -125,16 +140,16 @@ class Concurrency:
                 self._left_at, self._interval_s = -math.inf, 0.0
 
     def wait(self, priority: Priority, wake: Callable[[], None]) -> Ticket | None:
-        """Join the queue, after an `enter` that returned False.
+        """Join the queue after `enter()` has returned `False`.
 
-        When the queue is full, the last call of a lower priority has to leave it.
+        If the queue is full, the newest call with a lower priority is displaced.
 
         Args:
-            priority: of the call.
-            wake: called once when the ticket's `granted` is set, unless it gives up first. Must not raise.
+            priority: The priority of the call.
+            wake: Called once when the ticket's `granted` is set, unless `give_up()` is called first. Must not raise.
 
         Returns:
-            The ticket, or None when the queue is full.
+            A ticket, or `None` if the queue is full and no call can be displaced.
         """
         if self.waiting >= self.queue and not self._turn_out(priority):
             return None
@@ -143,7 +158,7 @@ class Concurrency:
         return ticket
 
     def give_up(self, ticket: Ticket, now: float) -> None:
-        """Leave the queue. A slot that was granted meanwhile goes to the next call."""
+        """Leave the queue. If the ticket was already granted, its slot goes to the next call."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
             self._admit()  # calls of a lower priority may have waited behind this one
@@ -151,12 +166,12 @@ class Concurrency:
             self.leave(now)
 
     def expected_wait_s(self, priority: Priority) -> float:
-        """The expected wait of a call that joins the queue now; 0 while too little is known."""
+        """Return the expected wait for a call that joins the queue now, or 0 if there is not enough data."""
         ahead = sum(len(queue) for queue in self._queues[: priority + 1])
         return (ahead + 1) * self._interval_s
 
     def _admit(self) -> None:
-        """Give free slots to waiting calls. It is called at every change, so none waits while there is a slot."""
+        """Assign free slots to waiting calls. This runs after every change, so no call waits while a slot is free."""
         for priority, queue in zip(Priority, self._queues, strict=True):
             while queue and self.running < self._ceilings[priority]:
                 self.running += 1

@@ -1,4 +1,4 @@
-"""How long recent calls of one method took: what the next one is likely to need. No I/O and no clock."""
+"""Estimates the duration of a method's next call from its recent calls. The caller passes in the time."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ KEPT = 64
 LEAST = 20
 MAX_AGE_S = 60.0
 _MEASURED_AS_0_S = 1e-9
-"""The value for calls within one tick of a coarse clock, since 0 means that too little is known."""
+"""Substitute for a duration shorter than one clock tick, because 0 means that there is not enough data."""
 
 
 class Durations:
-    """A quantile of the last durations, sorted anew after an eighth of them has changed.
+    """A quantile of recent call durations, recomputed whenever an eighth of the samples have changed.
 
     Args:
-        share: of the durations that are no longer than the quantile; the median by default.
-        kept: number of durations.
-        max_age_s: when the last one is older, all are forgotten.
+        share: The quantile to compute, from 0 to 1. Defaults to the median.
+        kept: The number of samples to keep.
+        max_age_s: All samples are discarded if the newest is older than this.
 
     Attributes:
-        quantile_s: in seconds, whatever its age; 0 while fewer than `LEAST` durations are known.
+        quantile_s: The quantile in seconds, regardless of age. It is 0 while there are fewer than `LEAST` samples.
     """
 
     __slots__ = ("_at", "_durations", "_max_age_s", "_share", "_unsorted", "quantile_s")
@@ -35,7 +35,7 @@ class Durations:
         self.quantile_s = 0.0
 
     def add(self, now: float, duration_s: float) -> None:
-        """A call has ended, or was cut off, after that many seconds."""
+        """Record the duration of a call that finished or timed out."""
         if now - self._at > self._max_age_s:
             self.forget()
         self._at = now
@@ -47,10 +47,10 @@ class Durations:
             self.quantile_s = sorted(durations)[int(self._share * len(durations))] or _MEASURED_AS_0_S
 
     def expected_s(self, now: float) -> float:
-        """The quantile, or 0 when the last duration is too old."""
+        """Return the quantile, or 0 if the samples have expired."""
         return self.quantile_s if now - self._at <= self._max_age_s else 0.0
 
     def forget(self) -> None:
-        """Begin anew."""
+        """Discard all samples."""
         self._durations.clear()
         self.quantile_s, self._unsorted = 0.0, 0

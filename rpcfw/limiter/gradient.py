@@ -1,9 +1,9 @@
-"""Gradient: an adaptive concurrency limit. It grows while latency is as low as without load, and shrinks otherwise.
+"""An adaptive concurrency limit that grows while latency stays near the no-load latency and shrinks otherwise.
 
-The rule is that of Netflix's concurrency-limits (``Gradient2``): the limit times the ratio of the latency without load
-to the present one, plus room for a short queue. There the latency without load is a long average, which a long overload
-raises. Here it is measured, as in brpc's auto limiter and TCP BBR: now and then the limit is lowered for a moment. Each
-method has a latency of its own. No I/O and no clock.
+The formula is `Gradient2` from Netflix's concurrency-limits: the limit is multiplied by the ratio of no-load latency to
+current latency, plus headroom for a short queue. Netflix uses a long-term average as the no-load latency, which drifts
+upwards under sustained overload. This module measures it by briefly lowering the limit, like brpc's auto limiter and
+TCP BBR. Latency is tracked per method, and the caller passes in the time.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ MAX_LIMIT = 1000
 WINDOW_S = 0.1
 PROBE_S = 15.0
 MAX_KINDS = 1000
-"""Further kinds share one measurement."""
+"""Maximum number of call kinds tracked separately. Additional kinds share one measurement."""
 TARGET_LAG_S = 0.05
 
 _WINDOW_SAMPLES = 20
@@ -27,33 +27,33 @@ _DROPPED_GRADIENT = 0.8
 _FLOOR_SAMPLES = 100
 _PROBE_SAMPLES = 30
 _SETTLING = 3
-"""Round trips until a changed limit shows: queued calls have ended, and most of the long ones."""
+"""Round trips until a new limit takes effect, that is, until queued calls and most slow calls have finished."""
 _FIRST_SETTLING = 5
-"""The same for the first measurement. Until then only short calls have ended, so the mean is too low."""
+"""Round trips before the first measurement. Until then, only fast calls have finished and the mean is too low."""
 _ENOUGH = 3
-"""Samples of a kind that a probe needs to measure its latency."""
+"""Minimum number of samples per kind for a probe to measure its latency."""
 _CHANGED = 0.5
-"""When the limit has fallen to this share since the last probe, the next one comes sooner,"""
+"""If the limit falls to this fraction of its value after the last probe, the next probe runs early."""
 _SOONEST = 1 / 8
-"""after this share of the usual time."""
+"""The interval before an early probe, as a fraction of the normal interval."""
 _PAUSE = 6
 """The least pause between probes, as a multiple of a probe's length."""
 _AS_MUCH = 0.65
-"""Another probe follows if half as many calls still reached this share of the throughput,"""
+"""Probe again if half the concurrency still achieved this fraction of the throughput."""
 _IMPROVED = 0.6
-"""or if latency fell to this share of the latency without load that was known before."""
+"""Probe again if latency fell to this fraction of the previous no-load latency."""
 
 
 class _Latency:
-    """The latencies of one kind of call.
+    """Latency measurements for one kind of call.
 
     Attributes:
-        count: samples of this window,
-        total_s: their sum.
-        batch: samples since the latency without load was last updated,
-        batch_s: their sum.
-        floor_s: the latency without load; 0 while it is not known.
-        since: when the first sample came.
+        count: The number of samples in the current window.
+        total_s: The sum of the samples in the current window.
+        batch: The number of samples since the no-load latency was last updated.
+        batch_s: The sum of the samples in `batch`.
+        floor_s: The no-load latency, or 0 if unknown.
+        since: The time of the first sample.
     """
 
     __slots__ = ("batch", "batch_s", "count", "floor_s", "since", "total_s")
@@ -65,19 +65,26 @@ class _Latency:
 
 
 class Gradient:
-    """An adaptive limit on calls in progress. Report each call that ends with `sample`, and apply `limit`.
+    """An algorithm that computes a concurrency limit from observed latency.
+
+    Pass it to `AdaptiveLimit`. To use it directly, report each finished call with `sample()` and enforce `limit`.
 
     Args:
-        initial_limit: the limit at the start.
-        min_limit: the least limit, at least 1.
-        max_limit: the greatest limit.
-        tolerance: accepted latency, as a multiple of the latency without load; at least 1.
-        target_lag_s: lag of the event loop above which the limit shrinks, whatever the latency.
-        probe_s: seconds between two measurements of the latency without load, while calls reach the limit. Each takes
-            a few round trips at about half the throughput.
+        initial_limit: The initial limit.
+        min_limit: The minimum limit. Must be at least 1.
+        max_limit: The maximum limit.
+        tolerance: The acceptable latency, as a multiple of the no-load latency. Must be at least 1.
+        target_lag_s: The event loop lag above which the limit shrinks, regardless of latency.
+        probe_s: The time between measurements of the no-load latency while traffic is near the limit, in seconds. Each
+            measurement roughly halves the throughput for a few round trips.
 
     Raises:
-        ValueError: the limits are not in order, or a number is out of its range.
+        ValueError: If a value is out of range or the limits are inconsistent.
+
+    Example:
+        ```python
+        AdaptiveLimit(Gradient(initial_limit=20, max_limit=200))
+        ```
     """
 
     def __init__(
@@ -111,23 +118,23 @@ class Gradient:
         self._count = self._dropped = self._peak = 0
         self._lag_s = 0.0
         self._rate_per_s = 0.0
-        self._probe_at = -math.inf  # at once: latencies measured under load from the start would be too high
+        self._probe_at = -math.inf  # probe immediately, in case the server starts under load
         self._probing = False
         self._probed_at = self._settled_at = self._probe_until = self._give_up_at = 0.0
         self._limit_before = self._reference = self._limit
 
     @property
     def limit(self) -> int:
-        """The number of calls that may be in progress."""
+        """The current maximum number of concurrent calls."""
         return max(self.min_limit, min(self.max_limit, int(self._limit)))
 
     @property
     def probing(self) -> bool:
-        """Whether the limit is lowered for a moment, to measure the latency without load."""
+        """Whether the limit is temporarily lowered to measure the no-load latency."""
         return self._probing
 
     def floor_s(self, kind: str = "") -> float:
-        """The latency without load of a kind of call, in seconds; 0 while it is not known."""
+        """Return the no-load latency for a kind of call in seconds, or 0 if it is unknown."""
         known = self._kinds.get(kind)
         return 0.0 if known is None else known.floor_s
 
@@ -141,21 +148,21 @@ class Gradient:
         lag_s: float = 0.0,
         kind: str = "",
     ) -> None:
-        """A call has ended.
+        """Record a finished call and update the limit.
 
         Args:
-            now: the time, in seconds.
-            rtt_s: its duration.
-            in_flight: number of calls in progress, this one included.
-            dropped: it did not end in time. Do not report calls that failed at once.
-            lag_s: lag of the event loop.
-            kind: calls with the same latency, such as those of one method.
+            now: The current time, in seconds.
+            rtt_s: The duration of the call.
+            in_flight: The number of calls in progress, including this one.
+            dropped: Whether the call timed out. Do not report calls that failed immediately.
+            lag_s: The current event loop lag.
+            kind: A name for calls with similar latency, such as the method path.
         """
         if self._probing:
             if now >= (self._probe_until if self._count >= _PROBE_SAMPLES else self._give_up_at):
                 self._end_probe(now)
             elif now < self._settled_at or now - rtt_s < self._probed_at:
-                return  # only calls that began during the probe count, once the long ones among them end as well
+                return  # count only calls that started during the probe, and only after the settling time
         known = self._kinds.get(kind)
         if known is None:
             known = self._new_kind(now, kind)
@@ -193,14 +200,14 @@ class Gradient:
         binds = self._peak * 2 >= self.limit
         self._limit = self._next_limit(spent_s / unloaded_s if unloaded_s else 0.0, binds=binds)
         due_at = self._probe_at
-        if self._limit <= self._reference * _CHANGED:  # latency may have risen for good
+        if self._limit <= self._reference * _CHANGED:  # latency may have risen permanently
             due_at -= self._probe_s * (1.0 - _SOONEST)
         if binds and unloaded_s and now >= due_at:
             self._begin_probe(now, unloaded_s / age_s, mean_s)
         self._forget_window()
 
     def _look_at_floor(self, known: _Latency, now: float) -> None:
-        """Lower the latency without load to what is measured; raise it only when calls run one at a time."""
+        """Lower the no-load latency towards the measured mean. Raise it only if calls are running one at a time."""
         known.batch += known.count
         known.batch_s += known.total_s
         mean_s = known.batch_s / known.batch
@@ -211,7 +218,7 @@ class Gradient:
         elif known.batch < _FLOOR_SAMPLES:
             return
         elif mean_s < known.floor_s:
-            known.floor_s += 0.5 * (mean_s - known.floor_s)  # half: the least of many is too low
+            known.floor_s += 0.5 * (mean_s - known.floor_s)  # move halfway, since the minimum is biased low
         elif self._peak <= 1:
             known.floor_s += 0.1 * (mean_s - known.floor_s)
         known.batch, known.batch_s = 0, 0.0
@@ -254,7 +261,7 @@ class Gradient:
         )
         too_many = as_much or after < before * _IMPROVED  # half as many calls did as much, or ran faster
         self._probing = False
-        enough = self._limit + math.sqrt(self._limit)  # further calls only waited
+        enough = self._limit + math.sqrt(self._limit)  # any additional calls were just queueing
         self._limit = self._reference = min(self._limit_before, enough) if too_many else self._limit_before
         pause_s = max(self._probe_s, _PAUSE * (self._probe_until - self._probed_at))
         self._probe_at = now if too_many else now + pause_s

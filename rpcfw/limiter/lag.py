@@ -1,7 +1,6 @@
-"""LagMeter: the lag of an event loop, which is how much later than asked a timer fires.
+"""Measures event loop lag, which is the delay between a timer's scheduled and actual time.
 
-When handlers compute on the loop, other calls wait before they count as in progress, and only the lag shows it. This is
-the only module here that uses the running loop.
+When handlers are CPU-bound, other calls wait before they are counted as in progress. Only the lag reveals this.
 """
 
 from __future__ import annotations
@@ -13,23 +12,33 @@ INTERVAL_S = 0.05
 _SHARE = 0.3
 """Weight of the newest measurement in the average."""
 _PEAK_DECAY = 0.9
-"""The peak is multiplied by this after each measurement: a twentieth is left after 1.5 seconds."""
+"""Decay factor applied to the peak after each measurement. About 5% remains after 1.5 seconds."""
 
 
 class LagMeter:
-    """Measures the lag of the running loop with one timer at a time.
+    """A meter for the lag of the running event loop, using a single timer.
 
-    Call `start` and `stop`, or call `touch` at each event: it then measures until there was no `touch` for an interval.
+    Either call `start()` and `stop()`, or call `touch()` on each event. With `touch()`, the meter stops after an
+    interval without events.
 
     Args:
-        interval_s: seconds between two measurements, more than 0. When the loop is blocked for much less, that may go
+        interval_s: The time between measurements, in seconds. Must be positive. Stalls much shorter than this may go
             unnoticed.
 
     Attributes:
-        lag_s: average of the recent measurements, in seconds; the newest counts most.
-        peak_s: the highest measurement, which fades with each further one.
-        due_at: when the timer should fire, in the loop's seconds; `math.inf` while it does not measure. A later time
-            means that the loop lags now.
+        lag_s: An exponential moving average of the lag, in seconds.
+        peak_s: The highest recent lag, which decays with each measurement.
+        due_at: The event loop time at which the timer is due, or `math.inf` while stopped. If this time has passed, the
+            loop is currently lagging.
+
+    Example:
+        ```python
+        meter = LagMeter()
+        meter.start()
+        await asyncio.sleep(1)
+        print(meter.lag_s)
+        meter.stop()
+        ```
     """
 
     def __init__(self, interval_s: float = INTERVAL_S) -> None:
@@ -46,16 +55,16 @@ class LagMeter:
 
     @property
     def measuring(self) -> bool:
-        """Whether its timer is set."""
+        """Whether the meter is running."""
         return self._timer is not None
 
     def start(self) -> None:
-        """Measure the running loop until `stop`."""
+        """Start measuring the running event loop until `stop()` is called."""
         self._owned = True
         self.touch()
 
     def stop(self) -> None:
-        """Stop the timer, and forget what was measured."""
+        """Stop the timer and reset the measurements."""
         self._owned = self._touched = False
         self._rest()
 
@@ -63,13 +72,13 @@ class LagMeter:
         """Measure for at least one more interval."""
         self._touched = True
         loop = asyncio.get_running_loop()
-        if loop is not self._loop:  # it does not measure, or measured another loop
+        if loop is not self._loop:  # the meter is stopped or was running on another loop
             self._rest()
             self._loop = loop
             self._arm(loop)
 
     def overdue_s(self, now: float) -> float:
-        """How long the timer is overdue; 0 before it is due."""
+        """Return how many seconds the timer is overdue, or 0 if it is not due yet."""
         return max(0.0, now - self.due_at)
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -1,7 +1,7 @@
-"""Priority: which calls an overloaded server refuses first.
+"""Call priorities, which determine the calls that an overloaded server rejects first.
 
-It is sent in the metadata of a call, and `PropagatePriority` passes it on from hop to hop. After the criticality of
-requests in Google's "Site Reliability Engineering" (chapter 21, "Handling Overload").
+The priority is sent as metadata, and `PropagatePriority` forwards it between services. Based on request criticality in
+Google's "Site Reliability Engineering", chapter 21, "Handling Overload".
 """
 
 from __future__ import annotations
@@ -19,18 +19,24 @@ _NAME = PRIORITY.encode()
 
 
 class Priority(enum.IntEnum):
-    """In the order in which calls are refused, the last first."""
+    """The priority of a call. An overloaded server rejects sheddable calls first and critical calls last.
+
+    Example:
+        ```python
+        urgent = rpcfw.with_options(stub, metadata=Priority.CRITICAL.metadata)
+        ```
+    """
 
     CRITICAL = 0
-    """A user notices at once when it fails."""
+    """For calls whose failure is immediately visible to users."""
     NORMAL = 1
-    """The default."""
+    """The default priority."""
     SHEDDABLE = 2
-    """It may fail now and then, such as a call of a batch job that tries again."""
+    """For calls that can tolerate occasional failure, such as those from a batch job that retries."""
 
     @property
     def metadata(self) -> Metadata:
-        """What marks a call: ``rpcfw.with_options(stub, metadata=Priority.CRITICAL.metadata)``."""
+        """The metadata that sets this priority, for use with `rpcfw.with_options()`."""
         return {PRIORITY: self.name.lower()}
 
 
@@ -38,18 +44,18 @@ _BY_NAME: dict[str | bytes, Priority] = {priority.name.lower(): priority for pri
 
 
 def stated_priority(call: Call) -> Priority | None:
-    """The priority that a call states; None without a known one."""
+    """Return the priority in the call's metadata, or `None` if it is missing or invalid."""
     data = call.metadata_bytes
     if not data or _NAME not in data:  # most metadata need not be decoded
         return None
     try:
         return _BY_NAME.get(unpack_metadata(data).get(PRIORITY, ""))
     except RpcError:
-        return None  # the code that needs the metadata reports that they cannot be read
+        return None  # malformed metadata is reported by the code that reads it
 
 
 def priority_of(call: Call) -> Priority:
-    """The priority that a call states, or `Priority.NORMAL`."""
+    """Return the priority of a call, which defaults to `Priority.NORMAL`."""
     if not call.metadata_bytes:
         return Priority.NORMAL
     stated = stated_priority(call)

@@ -1,4 +1,4 @@
-"""The error of a call that is refused for load. All limits use it, and `Retry` knows it."""
+"""The error that all limiters raise when they reject a call, and that `Retry` recognizes."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ _EARLY = 0.05
 
 
 def refusal(call: Call, why: str, retry_after_s: float = math.nan) -> RpcError:
-    """RESOURCE_EXHAUSTED, with ``executed=False``: the call may be repeated, here later or at another server at once.
+    """Create a `RESOURCE_EXHAUSTED` error with `executed=False`, which marks the call as safe to retry.
 
     Args:
-        call: the refused call.
-        why: the figures, and what to do.
-        retry_after_s: how long the same call would fail again, if that is known; sent in the details.
+        call: The rejected call.
+        why: A description of the exceeded limit and how to resolve it.
+        retry_after_s: The time until a retry can succeed, if known. It is included in the error details.
     """
     details: dict[str, Any] = {"retry_after_s": retry_after_s} if math.isfinite(retry_after_s) else {}
     return RpcError(Code.RESOURCE_EXHAUSTED, f"{call.method.path}: {why}", details, executed=False)
 
 
 def has_run_out(call: Call, began_at: float, now: float) -> bool:
-    """Whether the time of a call that began here at `began_at` is over, or nearly.
+    """Return whether a call that started at `began_at` has reached or nearly reached its deadline.
 
-    The caller's deadline passes a little earlier, since the request took time to arrive: so its RESET comes first.
+    The client's deadline expires slightly earlier because of network latency, so its RESET frame arrives first.
     """
     return now >= call.deadline - (call.deadline - began_at) * _EARLY  # NaN without a deadline

@@ -1,7 +1,7 @@
-"""TokenBucket: limits an average rate, and allows bursts.
+"""A token bucket, which limits the average rate while allowing bursts.
 
-No I/O and no clock: the time is passed in. Tokens taken are counted since the bucket was last full, so rounding errors
-do not add up. ITU-T I.371 describes the same limit as the generic cell rate algorithm.
+The caller passes in the time. Tokens are counted from the last time the bucket was full, so rounding errors do not
+accumulate. ITU-T I.371 describes the same limit as the generic cell rate algorithm.
 """
 
 from __future__ import annotations
@@ -9,18 +9,25 @@ from __future__ import annotations
 import math
 
 _ROUNDING = 1e-9
-"""Share of a token by which floats may be wrong."""
+"""Tolerance for floating-point error, in tokens."""
 
 
 class TokenBucket:
-    """Holds up to `burst` tokens, and gets `rate_per_s` new ones each second. It begins full.
+    """A token bucket that holds up to `burst` tokens and refills at `rate_per_s`. It starts full.
 
     Args:
-        rate_per_s: tokens a second, more than 0.
-        burst: capacity, at least 1; by default the tokens of one second, and at least one.
+        rate_per_s: The number of tokens added per second. Must be positive.
+        burst: The capacity, at least 1. Defaults to `rate_per_s`, with a minimum of 1.
 
     Raises:
-        ValueError: a number is out of its range.
+        ValueError: If a value is out of range.
+
+    Example:
+        ```python
+        bucket = TokenBucket(10, burst=1)
+        bucket.take(now=0.0)  # True
+        bucket.take(now=0.05)  # False
+        ```
     """
 
     __slots__ = ("_full_at", "_taken", "burst", "rate_per_s")
@@ -37,12 +44,12 @@ class TokenBucket:
         self._taken = 0.0
 
     def level(self, now: float) -> float:
-        """Number of tokens left."""
+        """Return the number of available tokens."""
         level = self.burst + (now - self._full_at) * self.rate_per_s - self._taken
         return min(level, self.burst)
 
     def take(self, now: float, n: float = 1) -> bool:
-        """Take `n` tokens, or none if there are fewer; whether they were taken."""
+        """Take `n` tokens if enough are available, and return whether they were taken."""
         burst, since = self.burst, self._full_at
         level = burst + (now - since) * self.rate_per_s - self._taken
         if level >= burst:
@@ -56,7 +63,7 @@ class TokenBucket:
         return True
 
     def wait_s(self, now: float, n: float = 1) -> float:
-        """Seconds until `take` succeeds: 0 if it does now, `math.inf` if the bucket is too small."""
+        """Return the seconds until `n` tokens are available, or `math.inf` if `n` exceeds the capacity."""
         if n > self.burst:
             return math.inf
         missing = n - self.level(now)

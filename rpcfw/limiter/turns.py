@@ -1,9 +1,10 @@
-"""Turns: detects an event loop that is overloaded by handlers that compute on it, and which calls to refuse.
+"""Detects an event loop that is overloaded by CPU-bound handlers, and decides which calls to reject.
 
-Such handlers run one after the other, so their latency does not rise. Under overload the loop reads all calls that have
-come, works them off in one long turn, and finds more. A single burst also makes a long turn, so only a series of long
-turns counts as overload. Then calls may wait for a short time only, and the rest is refused. After Nichols and
-Jacobson, "Controlling Queue Delay" (2012), as applied to servers by Maurer, "Fail at Scale" (2015).
+CPU-bound handlers run one at a time, so their latency does not rise. Under overload, the loop reads all pending calls,
+processes them in one long iteration (a turn), and then finds more. A single burst also causes a long iteration, so only
+a series of them counts as overload. During overload, calls that have waited too long are rejected.
+
+Based on Nichols and Jacobson, "Controlling Queue Delay" (2012), and Maurer, "Fail at Scale" (2015).
 """
 
 from __future__ import annotations
@@ -12,20 +13,20 @@ import asyncio
 import contextvars
 
 _SHARE = 0.1
-"""Weight of the newest turn in the average."""
+"""Weight of the latest iteration in the moving average."""
 _SHORT = 0.5
 _PAUSE_S = 0.001
-"""When no call has come in this time, the loop has caught up."""
+"""If no call arrives within this time, the loop has caught up."""
 _LEAST_CALLS = 2
-"""A turn may always last as long as this number of calls."""
+"""An iteration may always last as long as this many average calls."""
 
 
 class Turns:
-    """Measures the turns of the running loop in which calls begin, while these are long.
+    """An overload detector that measures the length of event loop iterations (turns) in which calls start.
 
     Args:
-        target_s: under overload, calls may begin this long after the start of a turn.
-        interval_s: overload means that no turn was shorter than half of `target_s` in this time.
+        target_s: During overload, calls must start within this many seconds of the start of an iteration.
+        interval_s: The loop is overloaded if no iteration within this time was shorter than half of `target_s`.
     """
 
     __slots__ = (
@@ -43,21 +44,21 @@ class Turns:
     def __init__(self, target_s: float, interval_s: float) -> None:
         self._target_s = target_s
         self._interval_s = interval_s
-        self._loop: asyncio.AbstractEventLoop | None = None  # while it measures
-        self._pause: asyncio.TimerHandle | None = None  # after a turn without calls
-        self._context = contextvars.Context()  # an empty one, since a call's would be kept alive
+        self._loop: asyncio.AbstractEventLoop | None = None  # set while measuring
+        self._pause: asyncio.TimerHandle | None = None  # set after an iteration without calls
+        self._context = contextvars.Context()  # empty, to avoid keeping a call's context alive
         self._began_at = 0.0
         self._short_at = 0.0
         self._begun = 0
         self._call_s = 0.0
 
     def enter(self, loop: asyncio.AbstractEventLoop, now: float, tolerance: float = 1.0) -> bool:
-        """Whether a call may begin.
+        """Return whether a call may start.
 
         Args:
-            loop: the running one.
-            now: its time.
-            tolerance: both times are multiplied by this for the call.
+            loop: The running event loop.
+            now: The current event loop time.
+            tolerance: A factor applied to `target_s` and `interval_s` for this call.
         """
         if loop is not self._loop:
             self._loop, self._short_at, self._pause = loop, now, None
@@ -67,7 +68,7 @@ class Turns:
             self._pause = None
             self._begin(now)
         elif self._began_at - self._short_at > self._interval_s * tolerance:
-            # The present turn does not count: it may be the first after a pause, and long because of a single call.
+            # Exclude the current iteration. It may be the first after a pause and contain just one slow call.
             late_s = now - self._began_at
             if late_s > self._target_s * tolerance and late_s > _LEAST_CALLS * self._call_s:
                 return False
@@ -75,7 +76,7 @@ class Turns:
         return True
 
     def late_s(self, now: float) -> float:
-        """How long the present turn has lasted."""
+        """Return the duration of the current event loop iteration so far."""
         return now - self._began_at if self._loop is not None else 0.0
 
     def _begin(self, now: float) -> None:
@@ -84,12 +85,12 @@ class Turns:
         self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        """The next turn begins."""
+        """Handle the start of the next event loop iteration."""
         loop = self._loop
         assert loop is not None
         now = loop.time()
         length_s = now - self._began_at
-        if not self._begun:  # the callers may not have had their turn yet
+        if not self._begun:  # the callers may not have run yet
             self._pause = loop.call_later(_PAUSE_S, self._rest, context=self._context)
         elif length_s <= self._target_s * _SHORT:
             self._rest()

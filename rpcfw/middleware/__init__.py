@@ -1,4 +1,4 @@
-"""Middleware for clients and servers, one behaviour per file. Login is in `rpcfw.auth`."""
+"""Client and server middleware, one per module. For authentication, see `rpcfw.auth`."""
 
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.broadcast import Broadcast

@@ -1,7 +1,7 @@
-"""AdaptiveLimit: a limit on calls in progress that adapts to what the server can do without getting slow.
+"""A concurrency limit that adapts to the server's capacity.
 
-It uses two signals: latency compared with that without load (see `limiter.gradient`), and the lag of the event loop.
-The lag shows handlers that compute on the loop, whose latency does not rise since they run one after the other.
+It uses two signals: latency relative to the no-load latency (see `limiter.gradient`), and event loop lag. The lag
+detects CPU-bound handlers, whose latency does not rise because they run one at a time.
 """
 
 from __future__ import annotations
@@ -21,34 +21,42 @@ from rpcfw.limiter.refusal import has_run_out, refusal
 from rpcfw.limiter.turns import Turns
 
 _LATE = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
-"""Codes of calls that failed for overload, here or in a service that they call."""
+"""Error codes that indicate overload, in this server or in a downstream service."""
 _LAG_TOLERANCE = (2.0, 1.0, 0.5)
 """The accepted lag by priority, as a multiple of `max_lag_s`."""
 _TARGET_SHARE, _INTERVAL_SHARE = 0.1, 0.5
-"""The two times of `limiter.turns`, as shares of `max_lag_s`."""
+"""The `target_s` and `interval_s` of `Turns`, as fractions of `max_lag_s`."""
 _NORMAL, _UNARY = Priority.NORMAL, CallKind.UNARY
 
 
 class AdaptiveLimit:
-    """Middleware that limits calls in progress by their latency and the event loop's lag.
+    """Middleware that adjusts a concurrency limit based on latency and event loop lag.
 
-    All methods share one limit; each is compared with its own latency without load. Further calls are refused with
-    RESOURCE_EXHAUSTED and ``executed=False``. Sheddable calls get 80 % of the limit, and normal ones 90 % once there
-    has been a critical call.
+    All methods share one limit, but each method's latency is compared with its own no-load latency. Calls over the
+    limit are rejected with `RESOURCE_EXHAUSTED` and `executed=False`. Sheddable calls may use 80% of the limit. Once a
+    critical call has been seen, normal calls may use 90%.
 
-    Calls are also refused while the loop lags by more than `max_lag_s`; half of that for sheddable calls, twice as much
-    for critical ones. When the loop has been busy without a pause for half of `max_lag_s`, calls may only begin within
-    a tenth of it after the start of a turn (see `limiter.turns`). So a burst waits, while constant overload is refused.
-    A call that computes for long may delay a quick one beyond that time, which is then refused.
+    Calls are also rejected while the event loop lags by more than `max_lag_s`. This threshold is halved for sheddable
+    calls and doubled for critical calls.
 
-    Calls with streams may last for any time. They are refused like others when they begin, but do not count afterwards.
-    Limit them with a `ConcurrencyLimit`.
+    If the loop has been continuously busy for half of `max_lag_s`, a call must start within a tenth of `max_lag_s` from
+    the start of the loop iteration. As a result, short bursts are queued and sustained overload is rejected. Note that
+    a CPU-heavy call can delay a fast call enough for it to be rejected.
+
+    Streaming calls can be rejected when they start, but do not count towards the limit afterwards. Use
+    `ConcurrencyLimit` to limit them.
 
     Args:
-        gradient: computes the limit; `Gradient()` by default.
-        lag: measures the loop's lag; by default one that runs while there are calls. If you give one, start it
-            yourself.
-        max_lag_s: in seconds; None for clients, where the loop's lag says nothing about the server.
+        gradient: The algorithm that computes the limit. Defaults to `Gradient()`.
+        lag: The meter for event loop lag. The default meter runs while there are calls. If you pass your own, you must
+            start it.
+        max_lag_s: The maximum event loop lag in seconds. Pass `None` on a client, where the lag is unrelated to the
+            server's load.
+
+    Example:
+        ```python
+        rpcfw.serve(Shop(), middleware=[AdaptiveLimit()])
+        ```
     """
 
     def __init__(
@@ -78,7 +86,7 @@ class AdaptiveLimit:
 
     @property
     def limit(self) -> int:
-        """The present limit."""
+        """The current concurrency limit."""
         return self._slots.limit
 
     @property
@@ -87,7 +95,7 @@ class AdaptiveLimit:
         return self._slots.running
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; all that it wraps share the limit."""
+        """Wrap a handler. All handlers wrapped by this instance share one limit."""
         slots, lag, owns_lag, max_lag_s = self._slots, self._lag, self._owns_lag, self._max_lag_s
         turns = self._turns
 
@@ -160,7 +168,7 @@ class AdaptiveLimit:
 
 
 def _is_late(call: Call, began_at: float, error: BaseException) -> bool:
-    """Whether a failure is a sign of overload: its code says so, or the deadline has passed."""
+    """Return whether a failure indicates overload, based on its error code or an expired deadline."""
     if isinstance(error, RpcError):
         return error.code in _LATE
     return isinstance(error, asyncio.CancelledError) and has_run_out(

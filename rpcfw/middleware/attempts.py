@@ -1,4 +1,4 @@
-"""The attempts at one call: whether there is another one, when, and at which node. `Retry` makes them."""
+"""Decides whether, when and on which node `Retry` retries a call."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ from rpcfw.middleware.repeated_streams import RepeatableSource
 
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 _NOT_REPEATED = "not repeated"
-"""Begins the reason that is added to an error, where the caller can change it."""
+"""Prefix of the explanation that is appended to an error if the caller can fix the cause."""
 _BEYOND_S = 0.1
-"""The least wait between attempts that the deadline bounds, and not their number."""
+"""Minimum delay between retries when only the deadline limits them."""
 _MAX_REDIRECTS = 5
 _READ = "its stream has been read from, and cannot be read twice"
 
-# details of errors
-_RETRY_AFTER: Final = "retry_after_s"  # for how many seconds the same would fail again
-_WAITED: Final = "waited_s"  # how long the call has waited for a node without success
-_MEMORY_OF_PEER: Final = "memory"  # names the memory of the server that the call was sent to
+# Keys in `RpcError.details`.
+_RETRY_AFTER: Final = "retry_after_s"  # seconds until a retry can succeed
+_WAITED: Final = "waited_s"  # how long the call has already waited for an available node
+_MEMORY_OF_PEER: Final = "memory"  # ID of the idempotency store of the server that received the call
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RetryRules:
-    """The options of a `Retry`.
+    """The configuration of a `Retry` middleware.
 
     Attributes:
-        attempts: at each call, the first one included.
-        per_method: the same by the name of a method or a service.
-        budget: pays for repetitions.
-        first_wait_s: upper bound of the first wait; doubles with each attempt.
-        max_wait_s: upper bound of any wait.
-        rng: source of the jitter.
+        attempts: The maximum number of attempts per call, including the first.
+        per_method: Overrides of `attempts`, by method or service name.
+        budget: The retry budget.
+        first_wait_s: The upper bound of the first backoff delay. It doubles with each attempt.
+        max_wait_s: The upper bound of all backoff delays.
+        rng: The random number generator for jitter.
     """
 
     attempts: int
@@ -56,26 +56,26 @@ class RetryRules:
     rng: random.Random
 
     def attempts_at(self, method: MethodSpec) -> int:
-        """The number of attempts that a call of this method may have."""
+        """Return the maximum number of attempts for a method."""
         if not self.per_method:
             return self.attempts
         of_service = self.per_method.get(method.service, self.attempts)
         return self.per_method.get(f"{method.service}.{method.name}", of_service)
 
     def backoff_s(self, attempt: int) -> float:
-        """A random wait after the attempt of this number."""
-        doublings = min(attempt - 1, 60)  # more would not fit into a float
+        """Return a random backoff delay to apply after the given attempt."""
+        doublings = min(attempt - 1, 60)  # cap the exponent to avoid float overflow
         return self.rng.uniform(0, min(self.max_wait_s, self.first_wait_s * 2**doublings))
 
 
 class Attempts:
-    """The attempts at one call, from its first failure on.
+    """The retry state of one call, created when the call first fails.
 
     Args:
-        rules: of the `Retry`.
-        call: that failed.
-        began: when the attempt that failed began.
-        source: the caller's stream, if the call has one.
+        rules: The retry configuration.
+        call: The call that failed.
+        began: The start time of the failed attempt.
+        source: The request stream, if the call has one.
     """
 
     __slots__ = ("_began", "_call", "_last", "_loop", "_may_have_run", "_memory", "_number", "_paid",
@@ -88,16 +88,16 @@ class Attempts:
         self._source = source
         self._number = 1
         self._last = rules.attempts_at(call.method)
-        self._began = began  # of the latest attempt
+        self._began = began  # start time of the latest attempt
         self._paid = False
         self._may_have_run = False
         self._memory = ""
-        self._route: CallRoute | None = None  # our own route, which the caller does not see
-        self._redirect_hint_s = 0.0  # how soon a server that named a node may name another one
-        self._unreached: dict[str, str] = {}  # nodes named by a server, and why they could not be reached
+        self._route: CallRoute | None = None  # an internal route that is not visible to the caller
+        self._redirect_hint_s = 0.0  # how soon the redirecting server may have a new target
+        self._unreached: dict[str, str] = {}  # unreachable redirect target -> error message
 
     def wait_s(self, error: RpcError) -> float | None:
-        """How long to wait before the next attempt; None when there is to be none."""
+        """Return the delay before the next attempt, or `None` if the call must not be retried."""
         rules, route = self._rules, self._call.route
         is_unsent = error.executed is False and error.origin is not Origin.REMOTE
         if self._paid and is_unsent:
@@ -105,7 +105,7 @@ class Attempts:
         self._paid = False
         if error.executed is not False or (
             route is not None and route.moved
-        ):  # the node it was moved from may run it
+        ):  # a call that was moved may still run on the original node
             self._may_have_run = True
         now, wait_s, hint_s = self._loop.time(), 0.0, 0.0
         if is_unsent and route is not None and route.redirects and route.pinned is not None:
@@ -143,12 +143,12 @@ class Attempts:
         return wait_s
 
     def next_call(self) -> Call:
-        """The call of the next attempt, which begins now."""
+        """Start the next attempt and return the call to send."""
         self._began = self._loop.time()
         return self._call
 
     def _why_not(self, error: RpcError) -> str:
-        """Why there is no other attempt, whatever the time; empty when there may be one."""
+        """Return the reason why the error is not retryable, or an empty string. Timing is not considered."""
         method = self._call.method
         if error.code not in _RETRIED:
             return f"{error.code.name} is an answer"
@@ -177,14 +177,14 @@ class Attempts:
         return why
 
     def _outlasts(self, error: RpcError) -> bool:
-        """Whether the deadline alone bounds the attempts: it may have run, and only its server knows the outcome."""
+        """Return whether to retry until the deadline, because only the original server knows the call's outcome."""
         call = self._call
         if self._last == 1 or call.deadline == math.inf or call.method.idempotent:
             return False
         return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_remembered(error))
 
     def _is_remembered(self, error: RpcError) -> bool:
-        """Whether the server of this attempt would recognize the call. If so, it alone gets the next one."""
+        """Return whether the server can deduplicate this call. If it can, pin further attempts to that server."""
         call = self._call
         if error.executed is not None or call.method.kind is not CallKind.UNARY:
             return False
@@ -203,10 +203,10 @@ class Attempts:
         self._call = msgspec.structs.replace(self._call, metadata_bytes=metadata)
         return True
 
-    # which node
+    # Node selection
 
     def _follow(self, error: Redirect, to: str, now: float) -> bool:
-        """Whether the next attempt is made at the node that a server has named."""
+        """Route the next attempt to the redirect target if possible, and return whether the redirect is followed."""
         route = self._call.route
         redirects = 0 if route is None else route.redirects
         is_bound = self._memory or (route is not None and route.pinned is not None and not redirects)
@@ -240,11 +240,11 @@ class Attempts:
         self._mark_tried(error)
 
     def _use_route(self, route: CallRoute, redirects: int) -> None:
-        """Take another route, which keeps what the caller's has noted."""
+        """Switch to a new route, preserving the tried nodes and the notes of the previous one."""
         before, route.redirects = self._call.route, redirects
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every
-        if before is self._route:  # it is our own, or there was none
+        if before is self._route:  # the caller did not supply a route
             self._route = route
         self._call = msgspec.structs.replace(self._call, route=route)
 
@@ -261,7 +261,7 @@ class Attempts:
 
 
 def _explain(error: RpcError, why: str, *, unless: str) -> None:
-    """Tell the caller why the call was not repeated, once."""
+    """Append the reason for not retrying to the error message, unless it is already there."""
     if unless not in error.message:
         error.message += f" ({_NOT_REPEATED}: {why})"
 

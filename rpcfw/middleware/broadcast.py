@@ -1,7 +1,7 @@
-"""Broadcast: a call is made at every node of its service, for example to clear a cache or reload a configuration.
+"""Sends a call to every node of a service, for example to clear a cache or reload a configuration.
 
-The cluster makes the calls (`CallRoute.every`); here their outcomes are combined. After Dubbo's cluster strategy of the
-same name.
+The cluster makes the calls (see `CallRoute.every`), and this module combines the results. Based on Dubbo's broadcast
+cluster strategy.
 """
 
 from __future__ import annotations
@@ -18,19 +18,25 @@ from rpcfw._core.interface import CallKind
 from rpcfw.errors import Code, Origin, RpcError
 
 _TOLD = 5
-"""Number of failures in the message. The details have all of them."""
+"""Maximum number of failures listed in the error message. The error details contain all of them."""
 
 
 class Broadcast:
-    """Middleware of clients that makes calls at all nodes of their service, and fails if any node fails.
+    """Client middleware that sends each call to all nodes of its service.
 
-    The error has the code of the first failure. Its details have the outcome of each node as ``outcomes``: ``"ok"`` or
-    an error. Nodes that join later do not get the call. Only unary calls are broadcast; others pass unchanged.
+    The call fails if any node fails. The error has the code of the first failure, and `details["outcomes"]` maps each
+    node to `"ok"` or an error message. Nodes that join later do not receive the call. Streaming calls are not
+    broadcast.
 
     Args:
-        methods: names of methods, such as ``"shop.Cache.clear"``, or of services; by default all methods.
-        result: ``"first"`` returns the result of the first node, which has the declared type; ``"all"`` returns a dict
-            of all results by address.
+        methods: The method or service names to broadcast. Defaults to all methods.
+        result: Use `"first"` to return the first node's result, which has the declared type. Use `"all"` to return a
+            dictionary of results by node address.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, middleware=[Broadcast("shop.Cache.clear")])
+        ```
     """
 
     def __init__(self, *methods: str, result: Literal["first", "all"] = "first") -> None:
@@ -42,7 +48,7 @@ class Broadcast:
         self._all = result == "all"
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that matching calls are sent to all nodes."""
 
         async def broadcast(call: Call) -> Any:
             method, given = call.method, call.route
@@ -52,7 +58,7 @@ class Broadcast:
             if given is not None:
                 route.tried, route.notes = given.tried, given.notes
             result = await handler(msgspec.structs.replace(call, route=route))
-            if not isinstance(result, Outcomes):  # a client of one endpoint
+            if not isinstance(result, Outcomes):  # the client has a single endpoint
                 return {"": result} if self._all else result
             outcomes = result
             if given is not None:
@@ -62,7 +68,7 @@ class Broadcast:
             try:
                 return _together(call, outcomes, as_dict=self._all)
             finally:
-                outcomes.clear()  # the tracebacks of errors refer to this list: a reference cycle
+                outcomes.clear()  # break the reference cycle through the errors' tracebacks
 
         return broadcast
 
@@ -72,7 +78,7 @@ class Broadcast:
 
 
 def _together(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:
-    """The results. Raises an error if any node has failed."""
+    """Combine the results of all nodes, or raise `RpcError` if any node failed."""
     failures = [(address, error) for address, error in outcomes if isinstance(error, BaseException)]
     if failures:
         raise _error(call, outcomes, failures)

@@ -1,4 +1,4 @@
-"""Bulkhead: a limit on each service, so that none can use up the whole server."""
+"""Per-service concurrency limits, which prevent one service from using all of a server's capacity."""
 
 from __future__ import annotations
 
@@ -18,16 +18,22 @@ _NORMAL = Priority.NORMAL
 
 
 class Bulkhead:
-    """Middleware that limits the calls in progress of each service to a share of `max_running`.
+    """Middleware that limits each service's concurrent calls to a fraction of `max_running`.
 
-    Further calls are refused with RESOURCE_EXHAUSTED and ``executed=False``. The shares may add up to more than 1,
-    since not all services are busy at once. A call that streams its reply counts until the stream ends. Within each
-    share, priorities work as in `ConcurrencyLimit`.
+    Calls over the limit are rejected with `RESOURCE_EXHAUSTED` and `executed=False`. The fractions may add up to more
+    than 1, since services are rarely all busy at once. A streaming reply counts until the stream ends. Within each
+    service, priorities work as in `ConcurrencyLimit`.
 
     Args:
-        max_running: number of calls that the server can run at a time, at least 1.
-        share: of each service, more than 0 and at most 1; rounded up to whole calls.
-        shares: of single services by name, such as ``{"shop.Reports": 0.1}``.
+        max_running: The number of concurrent calls that the server can handle. Must be at least 1.
+        share: The fraction available to each service, greater than 0 and at most 1. The limit is rounded up.
+        shares: Overrides of `share`, by service name.
+
+    Example:
+        ```python
+        bulkhead = Bulkhead(200, shares={"shop.Reports": 0.1})
+        rpcfw.serve(Shop(), middleware=[bulkhead])
+        ```
     """
 
     def __init__(
@@ -52,12 +58,12 @@ class Bulkhead:
         self._slots: dict[str, Concurrency] = {}
 
     def running(self, service: str) -> int:
-        """Number of calls of a service in progress."""
+        """Return the number of calls in progress for a service."""
         slots = self._slots.get(service)
         return 0 if slots is None else slots.running
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; all methods of a service share its slots."""
+        """Wrap a handler. All methods of a service share that service's limit."""
         known = self._slots
 
         async def limited(call: Call) -> Any:

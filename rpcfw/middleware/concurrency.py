@@ -1,4 +1,4 @@
-"""ConcurrencyLimit: a fixed limit on calls in progress, with a queue. Further calls are refused at once."""
+"""A fixed concurrency limit with an optional queue."""
 
 from __future__ import annotations
 
@@ -17,23 +17,29 @@ from rpcfw.limiter.refusal import refusal
 
 _NORMAL = Priority.NORMAL
 _WAITED_SHARE = 0.5
-"""The share of its remaining time that a call may wait; the rest is for its work, here or at another server."""
+"""Fraction of a call's remaining time that it may spend in the queue. The rest is left for processing or a retry."""
 
 
 class ConcurrencyLimit:
-    """Middleware that lets at most `max_running` calls run at a time, for all methods of a server or client together.
+    """Middleware that limits the total number of concurrent calls on a server or client.
 
-    Further calls wait in a queue, if there is one. The highest priority is served first, and each priority in the order
-    of arrival. A call waits for `max_wait_s` at most, and for half of its remaining time; if the expected wait is
-    longer, it is refused at once. Refused calls fail with RESOURCE_EXHAUSTED and ``executed=False``.
+    Calls over the limit wait in the queue, if you configure one. Queued calls are served by priority and then in
+    arrival order. A call waits for at most `max_wait_s` or half of its remaining time, whichever is shorter. If the
+    expected wait is longer, the call is rejected immediately. Rejected calls fail with `RESOURCE_EXHAUSTED` and
+    `executed=False`.
 
-    Sheddable calls get at most 80 % of the slots. Once there has been a critical call, a tenth is reserved for these. A
-    call that streams its reply keeps its slot until the stream ends.
+    Sheddable calls may use at most 80% of the slots. Once a critical call has been seen, 10% of the slots are reserved
+    for critical calls. A streaming reply holds its slot until the stream ends.
 
     Args:
-        max_running: number of slots, at least 1.
-        queue: number of calls that may wait; by default none, since waiting seldom helps an overloaded server.
-        max_wait_s: the longest wait in seconds.
+        max_running: The maximum number of concurrent calls. Must be at least 1.
+        queue: The maximum number of waiting calls. Defaults to 0, since queueing rarely helps an overloaded server.
+        max_wait_s: The maximum time in the queue, in seconds.
+
+    Example:
+        ```python
+        rpcfw.serve(Shop(), middleware=[ConcurrencyLimit(100, queue=50)])
+        ```
     """
 
     def __init__(self, max_running: int, *, queue: int = 0, max_wait_s: float = 1.0) -> None:
@@ -49,16 +55,16 @@ class ConcurrencyLimit:
 
     @property
     def running(self) -> int:
-        """Calls that hold a slot."""
+        """The number of calls in progress."""
         return self._slots.running
 
     @property
     def waiting(self) -> int:
-        """Calls in the queue."""
+        """The number of calls in the queue."""
         return self._slots.waiting
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; all that it wraps share the slots."""
+        """Wrap a handler. All handlers wrapped by this instance share one limit."""
         slots, release = self._slots, self._release
 
         async def limited(call: Call) -> Any:
@@ -80,12 +86,12 @@ class ConcurrencyLimit:
     def _release(self) -> None:
         now = math.nan
         if self._slots.is_awaited:
-            with contextlib.suppress(RuntimeError):  # a forgotten stream may outlive its loop
+            with contextlib.suppress(RuntimeError):  # an abandoned stream may outlive its event loop
                 now = asyncio.get_running_loop().time()
         self._slots.leave(now)
 
     async def _wait(self, call: Call, priority: Priority) -> None:
-        """Wait until the call has a slot. Raises RpcError if there is none in time."""
+        """Wait for a free slot, or raise `RpcError` if none becomes available in time."""
         slots, loop = self._slots, asyncio.get_running_loop()
         now = loop.time()
         longest_s = min(self._max_wait_s, (call.deadline - now) * _WAITED_SHARE)

@@ -1,7 +1,7 @@
-"""Failback: a notification that could not be delivered is delivered later, in the background.
+"""Retries failed notifications in the background.
 
-It is for calls that return nothing: the caller goes on as soon as the call is queued. The queue is bounded and in
-memory. Calls that must not be lost when the process ends belong in a store. After Dubbo's strategy of the same name.
+The caller continues as soon as the call is queued. The queue is bounded and kept in memory, so calls that must survive
+a restart need persistent storage instead. Based on Dubbo's failback cluster strategy.
 """
 
 from __future__ import annotations
@@ -27,27 +27,30 @@ _AGAIN = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
 
 
 class Failback:
-    """Middleware of clients that repeats failed calls later. Use it as ``async with``, around the client.
+    """Client middleware that queues failed calls and retries them in the background.
 
-        async with Failback() as failback, rpcfw.connect(url, middleware=[failback]) as client:
-            await client.stub(Audit).note("ada", "has logged in")
+    It applies to unary calls that return `None`, including one-way calls, which fail only if they cannot be sent. A
+    call is queued only if it definitely did not run or its method is idempotent. Otherwise, or if the queue is full,
+    the error is raised to the caller.
 
-    It applies to unary calls that return nothing, one-way calls included. Only calls that surely never ran, or are
-    declared idempotent, are queued. Other failures reach the caller, and so do all when the queue is full. A one-way
-    call only fails if it cannot be sent.
-
-    Each attempt has the timeout of the original call, without the caller's route and reply metadata. The wait doubles
-    between attempts, with a jitter of a fifth.
-
-    Attributes:
-        delivered: number of queued calls that have succeeded.
-        lost: number of queued calls that were given up; each is logged.
+    Each retry uses the timeout of the original call, but not its route or reply metadata. The delay doubles after each
+    attempt, with 20% jitter. Use the middleware as an async context manager around the client.
 
     Args:
-        attempts: at each queued call.
-        every_s: wait before the first attempt, in seconds.
-        max_queued: number of calls in the queue.
-        rng: source of the jitter.
+        attempts: The maximum number of retries for each queued call.
+        every_s: The delay before the first retry, in seconds.
+        max_queued: The maximum number of queued calls.
+        rng: The random number generator for jitter.
+
+    Attributes:
+        delivered: The number of queued calls that succeeded.
+        lost: The number of queued calls that were dropped. Dropped calls are logged.
+
+    Example:
+        ```python
+        async with Failback() as failback, rpcfw.connect(url, middleware=[failback]) as client:
+            await client.stub(Audit).note("ada", "logged in")
+        ```
     """
 
     def __init__(
@@ -74,11 +77,11 @@ class Failback:
 
     @property
     def queued(self) -> int:
-        """Number of calls that wait, or are being made."""
+        """The number of calls that are waiting or being retried."""
         return len(self._queued)
 
     async def close(self) -> list[Call]:
-        """Stop. Logs and returns the calls that are left, oldest first. May be called again."""
+        """Stop retrying, then log and return the undelivered calls, oldest first. Safe to call more than once."""
         self._closed = True
         tasks, left = list(self._queued), list(self._queued.values())
         self._queued.clear()
@@ -100,7 +103,7 @@ class Failback:
         await self.close()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that failed calls are queued for a later retry."""
 
         async def fail_back(call: Call) -> Any:
             method = call.method

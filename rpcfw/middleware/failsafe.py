@@ -1,6 +1,6 @@
-"""Failsafe: a call that fails returns a default instead of an error, for what one can do without, such as an audit log.
+"""Returns a default value when a non-essential call fails, such as a write to an audit log.
 
-The failure is logged. For answers that depend on the arguments there is `Fallback`.
+The failure is logged. Use `Fallback` if the result depends on the arguments.
 """
 
 from __future__ import annotations
@@ -19,17 +19,23 @@ from rpcfw.errors import RpcError
 logger = get_logger("rpcfw")
 
 _LOG_INTERVAL_S = 1.0
-"""At most one line in this time, with the number of calls that have failed since the last one."""
+"""Minimum interval between warnings. Each warning includes the number of failures since the previous one."""
 
 
 class Failsafe:
-    """Middleware of clients that lets no call raise an `RpcError`.
+    """Client middleware that returns a default value instead of raising `RpcError`.
 
-    Declared errors still arrive. A stream that fails ends early. The log has one warning a second at most, with the
-    last error and the number of failures. Put it before `Retry`, which then tries first.
+    Declared errors are still raised, and a failed stream ends early. At most one warning per second is logged, with the
+    latest error and the number of failures. Place this middleware before `Retry`, so that calls are retried first.
 
     Args:
-        result: what a failed call returns, or a function of the call and the error that returns it.
+        result: The value to return for a failed call, or a function that takes the call and the error and returns that
+            value.
+
+    Example:
+        ```python
+        rpcfw.connect(url, middleware=[Failsafe(result=[]), Retry()])
+        ```
     """
 
     def __init__(self, result: Any | Callable[[Call, RpcError], Any] = None) -> None:
@@ -38,7 +44,7 @@ class Failsafe:
         self._unlogged = 0
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that an `RpcError` is replaced by the default value."""
 
         async def failsafe(call: Call) -> Any:
             streams_out = call.method.kind.streams_out

@@ -1,6 +1,7 @@
-"""Fallback: when a call fails, a local function or another service answers it; or always, as a mock.
+"""Handles failed calls with a local function or another service, or mocks a service entirely.
 
-After Dubbo's service degradation, ``mock=fail:`` and ``mock=force:``. `Failsafe` returns one value for all calls.
+Based on Dubbo's service degradation (`mock=fail:` and `mock=force:`). Use `Failsafe` to return a single default value
+for all calls.
 """
 
 from __future__ import annotations
@@ -15,25 +16,29 @@ from rpcfw._core.interface import CallKind, MethodSpec
 from rpcfw.errors import Code, RpcError
 
 DEGRADED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
-"""The codes of an unhealthy service. All others are due to the call."""
+"""Error codes that indicate an unhealthy service rather than a problem with the call."""
 
 
 class Fallback:
-    """Middleware of clients that gets the result of a failed call from elsewhere.
+    """Client middleware that calls a fallback function or object when a call fails.
 
-        Fallback({"shop.Orders.get": from_cache})           # a function with the parameters of the method, async or not
-        Fallback({"shop.Orders": client.stub(OldOrders)})   # or an object that has the methods
-        Fallback({"shop.Orders": FakeOrders()}, force=True) # a mock: the service is never called
-
-    Calls of other methods pass unchanged, and so do calls with streams, unless forced. If the fallback itself raises an
-    error, the caller gets that, with the failure of the call as its context. The deadline does not apply to a local
-    function.
+    Methods without a fallback are not affected. Streaming calls use the fallback only if `force` is set. If the
+    fallback raises an exception, the caller receives it with the original error as its context. The call's deadline
+    does not apply to local functions.
 
     Args:
-        answers: by the names of methods or services; that of a method has precedence.
-        codes: the errors for which the fallback is used. Declared errors always reach the caller.
-        when: used instead of `codes`: a function of the call and the error that returns a bool.
-        force: use the fallback without making the call.
+        answers: The fallbacks, by method or service name. For a method, pass a sync or async function with the same
+            parameters. For a service, pass an object that implements its methods. Method entries take precedence.
+        codes: The error codes that trigger the fallback. Declared errors are always raised to the caller.
+        when: A predicate that takes the call and the error. If set, it is used instead of `codes`.
+        force: Always use the fallback and never call the service.
+
+    Example:
+        ```python
+        Fallback({"shop.Orders.get": from_cache})  # a function
+        Fallback({"shop.Orders": client.stub(OldOrders)})  # another service
+        Fallback({"shop.Orders": FakeOrders()}, force=True)  # a mock
+        ```
     """
 
     def __init__(
@@ -55,7 +60,7 @@ class Fallback:
         self._force = force
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that failed calls use their fallback."""
 
         async def fall_back(call: Call) -> Any:
             answer = self._answer_of(call.method)
@@ -91,7 +96,7 @@ class Fallback:
 
 
 async def _ask(answer: Callable[..., Any], call: Call) -> Any:
-    """Call it as the method would be called."""
+    """Call the fallback with the arguments of the original call."""
     given = list(zip(call.method.parameters, call.arguments, strict=True))
     positional = [value for parameter, value in given if not parameter.keyword_only]
     named = {parameter.name: value for parameter, value in given if parameter.keyword_only}
@@ -104,7 +109,7 @@ async def _ask(answer: Callable[..., Any], call: Call) -> Any:
 
 
 async def _closable(items: Any) -> AsyncIterator[Any]:
-    """Items from any async iterator as a generator, since a stub closes the stream that it reads."""
+    """Wrap an async iterator in a generator, because stubs call `aclose()` on the streams they read."""
     async for item in items:
         yield item
 

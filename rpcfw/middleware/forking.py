@@ -1,7 +1,7 @@
-"""Forking: a call is made at several nodes at once, and the first success counts.
+"""Sends a call to several nodes at once and uses the first successful reply.
 
-It buys latency with load: each call costs several. `Hedge` costs less, and is the same race with a later start. After
-Dubbo's cluster strategy of the same name.
+This lowers latency but multiplies the load. `Hedge` is cheaper, because it delays the extra attempts. Based on Dubbo's
+forking cluster strategy.
 """
 
 from __future__ import annotations
@@ -16,15 +16,20 @@ from rpcfw.middleware.race import Race, with_route
 
 
 class Forking:
-    """Middleware of clients that makes each call several times, at different nodes as far as there are enough.
+    """Client middleware that sends each call to several nodes in parallel.
 
-    The first attempt that succeeds wins; the others are cancelled, and their servers told. When all fail, a declared
-    error is raised rather than an `RpcError`. By default only unary calls of idempotent methods are copied. All others
-    pass unchanged, as do calls that are pinned to one node or meant for all of them.
+    The attempts go to different nodes if enough are available. The first successful result is returned, and the other
+    attempts are cancelled on their servers. If all attempts fail, a declared error takes precedence over an `RpcError`.
+    Streaming calls, broadcast calls and calls pinned to a node are not affected.
 
     Args:
-        forks: attempts at each call, at least 2.
-        only_idempotent: False copies every unary call.
+        forks: The number of parallel attempts. Must be at least 2.
+        only_idempotent: Set to `False` to also duplicate calls to methods that are not idempotent.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, middleware=[Forking(2)])
+        ```
     """
 
     def __init__(self, forks: int = 2, *, only_idempotent: bool = True) -> None:
@@ -36,7 +41,7 @@ class Forking:
         self._ending: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that eligible calls are sent to several nodes."""
 
         async def fork(call: Call) -> Any:
             method = call.method

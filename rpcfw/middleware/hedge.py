@@ -1,7 +1,8 @@
-"""Hedge: a call that takes longer than usual is made a second time at another node, and the first answer counts.
+"""Request hedging: sends a slow call to a second node and uses the first reply.
 
-Dean & Barroso, "The Tail at Scale" (CACM 2013): a copy sent after the 95th percentile costs some 5 % more calls and
-cuts the tail. Failures and pushback are treated as gRPC's A6 has them: an answer ends the race, a failure does not.
+See Dean and Barroso, "The Tail at Scale" (CACM 2013). Hedging at the 95th percentile reduces tail latency for about 5%
+more calls. Failures and server pushback are handled as in gRPC proposal A6: a definitive reply ends the call, but a
+node failure does not.
 """
 
 from __future__ import annotations
@@ -30,35 +31,41 @@ _FAILURES = frozenset(
         Code.DATA_LOSS,
     }
 )
-"""Codes that are due to the node. All others are answers, which any node would give."""
+"""Error codes that indicate a node failure. Any other code would be the same on every node."""
 _LATENCIES = 128
 _LEAST_S = 0.001
-"""The shortest delay: quicker calls are not worth a second attempt."""
+"""Minimum hedging delay. Faster calls are not worth hedging."""
 _MAX_METHODS = 1024
 _LATE_S = 0.05
-"""When the timer is later than this, the process was paused, and answers may have come that are not read yet."""
+"""If the timer fires this late, the process was paused and there may be unread replies."""
 _READING_S = 0.02
-"""They get this time to be read before any call is hedged."""
+"""Time allowed after a pause for reading pending replies before any call is hedged."""
 
 
 class Hedge:
-    """Middleware of clients that makes a slow call again while the first one still runs.
+    """Client middleware that reduces tail latency by sending a second attempt when a call is slow.
 
-    It applies to unary calls of methods that are declared idempotent. All others pass unchanged, as do calls that are
-    pinned to one node or meant for all of them. When one attempt answers, the others are cancelled, and their servers
-    told. When one fails, the others go on. A server that pushes back (RESOURCE_EXHAUSTED, or `retry_after_s` in the
-    details) ends the hedging of that call.
+    Only unary calls to idempotent methods are hedged. Broadcast calls and calls pinned to a node are not. When one
+    attempt gets a reply, the others are cancelled on their servers. When one attempt fails, the others continue.
+    Hedging stops for a call if a server responds with `RESOURCE_EXHAUSTED` or with `retry_after_s` in the error
+    details.
 
-    A call that ends in time costs a `CallRoute`, and no task: the first attempt runs in the caller's, and one timer
-    serves all calls.
+    A call that finishes in time only allocates a `CallRoute`. The first attempt runs in the caller's task, and all
+    calls share one timer.
 
     Args:
-        after_s: seconds until the next attempt; with `percentile` it only applies until 20 calls are known.
-        percentile: makes the next attempt after this percentile of the method's recent latencies, above 0 and below 1.
-            0.95 if neither is given.
-        max_hedges: number of attempts beside the first.
-        budget: limits the share of calls that are hedged. By default one call in ten; or give the budget of the
-            client's `Retry`, which deposits for each call.
+        after_s: The delay before the next attempt, in seconds. If `percentile` is also set, this delay is used only
+            until 20 calls have been measured.
+        percentile: The percentile of the method's recent latencies to use as the delay, between 0 and 1. Defaults to
+            0.95 if `after_s` is not set.
+        max_hedges: The maximum number of additional attempts.
+        budget: Limits the fraction of calls that are hedged. The default allows one call in ten. You can pass the
+            budget of the client's `Retry`, which then makes the deposits.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, middleware=[Hedge(after_s=0.05)])
+        ```
     """
 
     def __init__(
@@ -91,9 +98,9 @@ class Hedge:
         self._ending: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that slow calls are hedged."""
 
-        @functools.wraps(handler)  # so that `Retry` finds what it wraps
+        @functools.wraps(handler)  # lets `Retry` inspect the wrapped handler
         async def hedge(call: Call) -> Any:
             method, route = call.method, call.route
             if not method.idempotent or method.kind is not CallKind.UNARY or method.oneway:
@@ -122,7 +129,7 @@ class Hedge:
         return hedge
 
     def delay_s(self, method: MethodSpec) -> float:
-        """Seconds after which a call of this method is hedged; `math.inf` while too little is known."""
+        """Return the hedging delay for a method in seconds, or `math.inf` if there are too few measurements."""
         if self._percentile is not None:
             latencies = self._latencies.get(method)
             if latencies is not None and latencies.quantile_s:
@@ -143,7 +150,7 @@ class Hedge:
 
 
 class _HedgedCall(Race):
-    """A race in which the budget pays for each attempt beside the first."""
+    """A race in which each additional attempt takes a token from the budget."""
 
     __slots__ = ("_delay_s", "_hedge", "_is_explained", "_left")
 
@@ -160,12 +167,12 @@ class _HedgedCall(Race):
             hedge._timer.add(self, due)
 
     def close(self) -> None:
-        """Make no more attempts, and cancel those that run."""
+        """Stop hedging and cancel the running attempts."""
         self._hedge._timer.discard(self)
         super().close()
 
     def start_next(self, now: float) -> None:
-        """Make another attempt."""
+        """Start another attempt if the budget allows it."""
         if not self._hedge.budget.withdraw(now):
             self._note(now, "no second attempt: the budget is used up")
             return
@@ -176,7 +183,7 @@ class _HedgedCall(Race):
             self._hedge._timer.add(self, now + self._delay_s)
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
-        """Make the next attempt at once, but none where a server pushes back."""
+        """Handle a failed attempt by starting the next one immediately, unless the server is overloaded."""
         if not is_first and error.executed is False and error.origin is not Origin.REMOTE:
             self._hedge.budget.refund()
         if error.code is Code.RESOURCE_EXHAUSTED or "retry_after_s" in error.details:
@@ -190,7 +197,7 @@ class _HedgedCall(Race):
 
 
 class _HedgeTimer:
-    """One timer for all calls that are to be hedged."""
+    """A single timer shared by all calls that are waiting to be hedged."""
 
     __slots__ = ("_dues", "_is_reading", "_loop", "_next")
 
@@ -201,7 +208,7 @@ class _HedgeTimer:
         self._is_reading = False
 
     def add(self, race: _HedgedCall, due: float) -> None:
-        """Call its `start_next` at this time."""
+        """Schedule `race.start_next()` for the time `due`."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._dues.clear()
@@ -211,7 +218,7 @@ class _HedgeTimer:
             self._look_at(due)
 
     def discard(self, race: _HedgedCall) -> bool:
-        """Do not call it; whether that was due."""
+        """Unschedule a race and return whether it was scheduled."""
         return self._dues.pop(race, None) is not None
 
     def _look_at(self, at: float) -> None:
@@ -221,7 +228,7 @@ class _HedgeTimer:
 
     def _look(self, at: float) -> None:
         if at != self._next or self._loop is None:
-            return  # an earlier timer has fired and set a later one
+            return  # this timer has been superseded
         now = self._loop.time()
         if now - at > _LATE_S and not self._is_reading:
             self._is_reading = True

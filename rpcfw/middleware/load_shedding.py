@@ -1,7 +1,6 @@
-"""LoadShedding: refuses calls that cannot end before their deadline, so that others can.
+"""Rejects calls that are unlikely to finish before their deadline, leaving capacity for the others.
 
-After the deadline-aware shedding of Google's "Site Reliability Engineering" (chapter 22, "Addressing Cascading
-Failures": work for a caller who has given up is worse than none).
+Based on Google's "Site Reliability Engineering", chapter 22, "Addressing Cascading Failures".
 """
 
 from __future__ import annotations
@@ -19,22 +18,28 @@ _UNARY, _FOREVER = CallKind.UNARY, math.inf
 _PROBE_EVERY = 100
 _PROBE_S = 1.0
 _CUT_OFF = 1.25
-"""A call that was cut off would have taken longer: its time counts this many times."""
+"""Factor applied to the duration of a call that timed out, since it would have taken longer to complete."""
 
 
 class LoadShedding:
-    """Middleware that refuses a call if its deadline leaves less than the median duration of its method's recent calls.
+    """Middleware that rejects a call if its remaining time is less than its method's median duration.
 
-    The duration is that of all that this wraps: before a `ConcurrencyLimit` it includes the wait for a slot. A call
-    that is cut off at its deadline counts as well. Calls are refused once 20 calls of the last minute are known. One
-    call in a hundred passes as a probe, and at least one a second; if it ends in time, the measurement begins anew.
+    The duration includes all middleware after this one, such as the queue of a `ConcurrencyLimit`. Calls that time out
+    are measured too. Shedding starts once 20 recent calls have been measured, and the measurements expire after a
+    minute without calls. One call in a hundred, and at least one per second, is let through as a probe. If a probe
+    finishes in time, the measurements are reset.
 
-    Refused calls fail with RESOURCE_EXHAUSTED and ``executed=False``, so that `Retry` may find a faster server. Calls
-    with streams or without a deadline always pass.
+    Rejected calls fail with `RESOURCE_EXHAUSTED` and `executed=False`, so `Retry` can try another server. Streaming
+    calls and calls without a deadline are never rejected.
+
+    Example:
+        ```python
+        rpcfw.serve(Shop(), middleware=[LoadShedding(), ConcurrencyLimit(100, queue=50)])
+        ```
     """
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; each has measurements of its own."""
+        """Wrap a handler. Each wrapped handler keeps separate measurements."""
         expectations: dict[str, _Expectation] = {}
 
         async def shed(call: Call) -> Any:
@@ -74,7 +79,7 @@ Shed = LoadShedding  # the older name
 
 
 class _Expectation:
-    """The durations of one method, and which calls pass as probes."""
+    """The recent durations and the probe state of one method."""
 
     __slots__ = ("_passed_at", "_refused", "durations")
 

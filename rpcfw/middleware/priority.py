@@ -1,4 +1,4 @@
-"""PropagatePriority: gives calls a priority, and passes it on to the calls made while serving them."""
+"""Sets the priority of outgoing calls and propagates it between services."""
 
 from __future__ import annotations
 
@@ -10,13 +10,19 @@ from rpcfw.middleware.propagate import propagating
 
 
 class PropagatePriority:
-    """Client middleware that marks each call with a priority, which the limits of servers use.
+    """Client middleware that propagates the priority of the current incoming call to outgoing calls.
 
-    A call keeps the priority that it was given by ``rpcfw.with_options(stub, metadata=Priority.CRITICAL.metadata)``.
-    Otherwise it gets that of the call being served, from hop to hop, or else `default`.
+    Servers use the priority to decide which calls to reject under load. A priority set with `rpcfw.with_options(stub,
+    metadata=Priority.CRITICAL.metadata)` takes precedence.
 
     Args:
-        default: of calls that are made while none is being served. None sends nothing: `Priority.NORMAL` for servers.
+        default: The priority to use if there is none to propagate. With `None`, no priority is sent and servers assume
+            `Priority.NORMAL`.
+
+    Example:
+        ```python
+        rpcfw.connect(url, middleware=[PropagatePriority(Priority.SHEDDABLE)])
+        ```
     """
 
     def __init__(self, default: Priority | None = None) -> None:
@@ -25,7 +31,7 @@ class PropagatePriority:
         self._default = default
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that its calls carry a priority."""
         default = NO_METADATA if self._default is None else self._default.metadata
         return propagating(handler, [PRIORITY], default)
 

@@ -1,7 +1,7 @@
-"""Propagate: passes chosen metadata of the call being served on to the calls that its handler makes, hop after hop.
+"""Propagates selected metadata from an incoming call to the calls that its handler makes.
 
-`PropagatePriority` does the same for the priority. The call being served is found by a context variable, which tasks
-and `asyncio.to_thread` inherit. After OpenTelemetry's baggage.
+The incoming call is stored in a context variable, which tasks and `asyncio.to_thread` inherit. This is similar to
+OpenTelemetry baggage. For priorities, see `PropagatePriority`.
 """
 
 from __future__ import annotations
@@ -19,19 +19,25 @@ from rpcfw.errors import RpcError
 
 
 class Propagate:
-    """Client middleware that passes metadata on from the call being served to those that its handler makes.
+    """Client middleware that copies metadata from the current incoming call to outgoing calls.
 
-        rpcfw.connect(url, middleware=[Propagate("user", "tenant", "x-request-id")])
+    Metadata set with `with_options(metadata=...)` takes precedence. Changes made by server middleware are propagated.
+    Nothing is added to calls made outside a handler or inside `rpcfw.detached`.
 
-    Metadata that a call was given by ``with_options(metadata=...)`` take precedence. Changes by the server's middleware
-    are passed on. Calls that are made while none is being served, or within `rpcfw.detached`, get nothing.
-
-    It works in tasks, in blocking methods that a server runs in a thread, and with the blocking clients that they use,
-    but not in another process.
+    Propagation works across tasks, in sync methods that run in a thread, and with blocking clients used by those
+    methods. It does not work across processes.
 
     Args:
-        names: of metadata, in lower case. Names of rpcfw itself, which begin with a colon, are refused since they
-            belong to a single call; so is ``on-behalf-of``, which `rpcfw.auth.OnBehalf` sends.
+        names: The lowercase metadata names to propagate.
+
+    Raises:
+        ValueError: If a name is reserved. Names that start with a colon apply to a single call, and `on-behalf-of` is
+            set by `rpcfw.auth.OnBehalf`.
+
+    Example:
+        ```python
+        rpcfw.connect(url, middleware=[Propagate("tenant", "x-request-id")])
+        ```
     """
 
     def __init__(self, *names: str) -> None:
@@ -56,17 +62,17 @@ class Propagate:
         self._names = frozenset(names)
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that its calls carry the propagated metadata."""
         return propagating(handler, self._names)
 
 
 def propagating(handler: Handler, names: Collection[str], default: Metadata = NO_METADATA) -> Handler:
-    """A handler whose calls get these metadata from the call being served.
+    """Return a handler that copies metadata from the current incoming call to each outgoing call.
 
     Args:
-        handler: makes the calls.
-        names: of the metadata.
-        default: used if the call being served lacks a name, or if there is none.
+        handler: The handler to wrap.
+        names: The metadata names to copy.
+        default: Values to use if there is no incoming call or it lacks one of the names.
     """
     # The results for the last call are cached, since most calls have the same metadata.
     served, handed_on = b"", pack_metadata(default)
@@ -94,6 +100,6 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
 def _chosen(data: bytes, names: Collection[str]) -> Metadata:
     try:
         metadata = unpack_metadata(data) if data else NO_METADATA
-    except RpcError:  # the code that needs them reports that they cannot be read
+    except RpcError:  # malformed metadata is reported by the code that reads it
         return NO_METADATA
     return {name: value for name, value in metadata.items() if name in names}

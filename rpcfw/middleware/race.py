@@ -1,4 +1,4 @@
-"""Race: several attempts at one call at the same time. `Hedge` and `Forking` decide when to make them."""
+"""Runs concurrent attempts of one call. Used by `Hedge` and `Forking`."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ Metadata = dict[str, str | bytes]
 
 
 class Race:
-    """The attempts at one call: the first in the caller's task, the others in tasks of their own.
+    """A set of concurrent attempts of one call.
 
-    When another one wins, the first is interrupted as by `asyncio.timeout`: it is cancelled, and the cancellation is
-    taken back.
+    The first attempt runs in the caller's task, and each additional attempt runs in its own task. If an additional
+    attempt wins, the caller's task is cancelled and then uncancelled, as `asyncio.timeout` does.
 
     Args:
-        handler: makes the attempts.
-        call: the call. Its route is shared, so that each attempt goes to another node.
-        is_answer: whether an error ends the race as a result does.
-        ending: holds the tasks of attempts that have lost, until they end.
+        handler: The handler that makes each attempt.
+        call: The call. All attempts share its route, so that they go to different nodes.
+        is_answer: A predicate for errors that end the race like a result.
+        ending: A set that keeps references to the tasks until they finish.
 
     Attributes:
-        running: the attempts beside the first, each with its reply metadata.
-        won: the one of these that has ended the race.
+        running: The additional attempts, mapped to their reply metadata.
+        won: The additional attempt that won the race, if any.
     """
 
     __slots__ = ("_answer", "_before", "_caller", "_context", "_ending", "_interrupted", "_is_answer", "_metadata",
@@ -49,17 +49,17 @@ class Race:
         self._is_answer = is_answer
         self._ending = ending
         self._caller = caller
-        self._context = contextvars.copy_context()  # one timer starts the further attempts of many calls
+        self._context = contextvars.copy_context()  # the shared timer runs outside the caller's context
         self._before = caller.cancelling()
-        self._answer: Task | None = None  # a declared error that has not ended the race
+        self._answer: Task | None = None  # an attempt whose declared error did not end the race
         self._waiter: asyncio.Future[None] | None = None
         self._interrupted = False
-        self._metadata: Metadata | None = None  # of the one that won
+        self._metadata: Metadata | None = None  # the winner's reply metadata
 
     def add_attempt(self) -> None:
-        """Make one more attempt now."""
+        """Start an additional attempt."""
         call, metadata = self.call, None
-        if call.reply_metadata is not None:  # the caller gets only those of the winner
+        if call.reply_metadata is not None:  # only the winner's reply metadata reaches the caller
             metadata = Metadata()
             call = msgspec.structs.replace(call, reply_metadata=metadata)
         task = self._context.run(asyncio.get_running_loop().create_task, _attempt(self.handler, call))
@@ -69,7 +69,7 @@ class Race:
         task.add_done_callback(self._ending.discard)
 
     async def run(self) -> Any:
-        """Make the first attempt; returns the result of the race, or raises its error."""
+        """Run the first attempt, then return the winning result or raise the winning error."""
         try:
             result = await self.handler(self.call)
         except BaseException as error:
@@ -90,18 +90,18 @@ class Race:
         return self.won.result()
 
     def close(self) -> None:
-        """Cancel the attempts that still run."""
+        """Cancel all attempts that are still running."""
         running = list(self.running)
         self.running.clear()
         for task in running:
             task.cancel()
-        self.won = self._answer = None  # their errors have tracebacks with this race: a reference cycle
+        self.won = self._answer = None  # break the reference cycle through the errors' tracebacks
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
-        """An attempt has failed, and the race goes on."""
+        """Handle a failed attempt that does not end the race. Subclasses may override this."""
 
     async def _others(self, error: Exception) -> bool:
-        """Wait for the other attempts after the first has failed; whether one of them has a better outcome."""
+        """Wait for the remaining attempts after the first has failed, and return whether one of them won."""
         if not self.running and self._answer is None:
             return False
         if isinstance(error, RpcError):
@@ -114,7 +114,7 @@ class Race:
         return self.won is not None
 
     def _ended(self, task: Task) -> None:
-        """An attempt beside the first has ended."""
+        """Handle the completion of an additional attempt."""
         error = None if task.cancelled() else task.exception()
         if task not in self.running or self.won is not None:
             return  # the race is over
@@ -134,7 +134,7 @@ class Race:
 
 
 def with_route(call: Call) -> Call | None:
-    """A call with a route that its attempts can share; None for one that is pinned to a node, or meant for all."""
+    """Return the call with a route that its attempts can share, or `None` for a pinned or broadcast call."""
     if call.route is None:
         return msgspec.structs.replace(call, route=CallRoute())
     return None if call.route.every or call.route.pinned is not None else call

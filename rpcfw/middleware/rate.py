@@ -1,4 +1,4 @@
-"""RateLimit: a limit on calls per second, for all together or for each caller, service or method."""
+"""Rate limiting, either global or per caller, service or method."""
 
 from __future__ import annotations
 
@@ -16,17 +16,22 @@ MAX_KEYS = 10_000
 
 
 class RateLimit:
-    """Middleware that lets `rate_per_s` calls begin per second, and up to `burst` at once after a pause.
+    """Middleware that limits the number of calls per second, using a token bucket.
 
-    Further calls are refused with RESOURCE_EXHAUSTED and ``executed=False``. The details of the error say when the next
-    call may begin, as `retry_after_s`; `Retry` waits for that.
+    Calls over the limit are rejected with `RESOURCE_EXHAUSTED` and `executed=False`. The error details contain
+    `retry_after_s`, the time until the next call is allowed, which `Retry` respects.
 
     Args:
-        rate_per_s: calls per second, more than 0.
-        burst: number of calls at once; by default those of one second, and at least one.
-        key: calls with the same key share a limit: `per_caller`, `per_service`, `per_method` or your own function. By
-            default all calls share one.
-        max_keys: number of keys that are remembered. When there are more, the one unused for longest begins anew.
+        rate_per_s: The average number of calls per second. Must be positive.
+        burst: The maximum burst size. Defaults to `rate_per_s`, with a minimum of 1.
+        key: A function that groups calls into separate limits, such as `per_caller`, `per_service` or `per_method`. By
+            default, all calls share one limit.
+        max_keys: The maximum number of keys to track. The least recently used key is evicted, which resets its limit.
+
+    Example:
+        ```python
+        rpcfw.serve(Shop(), middleware=[RateLimit(100, burst=20, key=per_caller)])
+        ```
     """
 
     def __init__(
@@ -51,7 +56,7 @@ class RateLimit:
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler; all that it wraps share the limits."""
+        """Wrap a handler. All handlers wrapped by this instance share the same limits."""
         key, bucket_of, shared = self._key, self._bucket, self._all
 
         async def limited(call: Call) -> Any:
@@ -71,7 +76,7 @@ class RateLimit:
 
     @property
     def keys(self) -> int:
-        """Number of keys that are remembered."""
+        """The number of keys currently tracked."""
         return len(self._buckets)
 
     def _bucket(self, key: Hashable) -> TokenBucket:
@@ -87,7 +92,7 @@ class RateLimit:
 
 
 def per_caller(call: Call) -> str:
-    """A key: the subject of the caller's certificate, or else its host."""
+    """Return the caller's certificate subject, or its host if it has no certificate, as a `RateLimit` key."""
     peer = call.peer
     if peer.endswith(")") and " (" in peer:
         return peer[peer.index(" (") + 2 : -1]
@@ -95,10 +100,10 @@ def per_caller(call: Call) -> str:
 
 
 def per_service(call: Call) -> str:
-    """A key: the service."""
+    """Return the service name as a `RateLimit` key."""
     return call.method.service
 
 
 def per_method(call: Call) -> str:
-    """A key: the method."""
+    """Return the method path as a `RateLimit` key."""
     return call.method.path

@@ -1,4 +1,4 @@
-"""Streams of calls that `Retry` can repeat: a caller's until it is read, a reply until its first item."""
+"""Retry support for streaming calls, which can be retried until the first item is read."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from rpcfw.errors import RpcError
 
 
 class MoreAttempts(Protocol):
-    """Decides about the next attempt at a call."""
+    """The retry decisions that `RepeatedReply` depends on."""
 
     def wait_s(self, error: RpcError) -> float | None:
-        """How long to wait before it; None when there is to be none."""
+        """Return the delay before the next attempt, or `None` if the call must not be retried."""
         ...
 
     def next_call(self) -> Call:
-        """The call of the next attempt, which begins now."""
+        """Start the next attempt and return the call to send."""
         ...
 
 
 class RepeatedReply:
-    """The batches of a reply. Until the first one has come, a call that fails is made again."""
+    """An iterator over reply batches that retries the call until the first batch arrives."""
 
     __slots__ = ("_attempts", "_batches", "_call", "_delivered", "_handler", "_items", "cancel_safe")
 
@@ -37,7 +37,7 @@ class RepeatedReply:
         self._items = items
         self._batches = batches_of(items)
         self._delivered = False
-        self.cancel_safe = False  # an attempt that is cut short cannot go on
+        self.cancel_safe = False  # an interrupted attempt cannot be resumed
 
     def __aiter__(self) -> Self:
         return self
@@ -65,13 +65,13 @@ class RepeatedReply:
             self._call = self._attempts.next_call()
 
     async def aclose(self) -> None:
-        """End the attempt that runs."""
+        """Close the current attempt's stream."""
         if self._items is not None:
             await self._items.aclose()
 
 
 class RepeatableSource:
-    """A caller's stream that can be sent again as long as nothing has begun to read it."""
+    """A request stream that can be resent as long as iteration has not started."""
 
     def __init__(self, items: AsyncIterable[Any]) -> None:
         self._items = items
@@ -79,7 +79,7 @@ class RepeatableSource:
 
     @property
     def begun(self) -> bool:
-        """Whether something has begun to read it."""
+        """Whether iteration has started."""
         return self._iterator is not None
 
     def __aiter__(self) -> AsyncIterator[Any]:
@@ -91,7 +91,7 @@ class RepeatableSource:
 
 
 def with_source(call: Call) -> tuple[Call, RepeatableSource | None]:
-    """The call with a `RepeatableSource` as its stream. An argument that is no stream stays, and is refused later."""
+    """Wrap the call's request stream in a `RepeatableSource`. An invalid stream is left as is and rejected later."""
     index = next(number for number, parameter in enumerate(call.method.parameters) if parameter.is_stream)
     if not hasattr(call.arguments[index], "__aiter__"):
         return call, None

@@ -1,8 +1,8 @@
-"""Retry: a failed call is made again where that is safe, and where the retry budget allows it.
+"""Retries failed calls when it is safe and the retry budget allows it.
 
-A call is safe to repeat if it surely never ran, if its method is declared idempotent, or if it has a key by which its
-server recognizes it (`IdempotencyKeys`, `IdempotencyCache`). Waits grow with full jitter (Brooker, "Exponential Backoff
-And Jitter", 2015). Whether there is another attempt is decided in `attempts`.
+A retry is safe if the call definitely did not run, if its method is idempotent, or if the server can deduplicate it
+(see `IdempotencyKeys` and `IdempotencyCache`). Delays use exponential backoff with full jitter (Brooker, "Exponential
+Backoff And Jitter", 2015). The decision logic is in the `attempts` module.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 
 _UNARY = CallKind.UNARY
 _GIVES_KEYS = "gives_keys"
-"""An attribute of the handlers that `IdempotencyKeys` makes."""
+"""The attribute that marks handlers created by `IdempotencyKeys`."""
 _DEPOSITED_TOGETHER = 32
-"""Calls that are reported to the budget together: to read the clock for each costs more than all else here."""
+"""Number of calls deposited in the budget per batch. Reading the clock for each call would dominate the cost."""
 _stacked: ContextVar[list[Retry] | None] = ContextVar("rpcfw_stacked", default=None)
 
 
 @contextlib.contextmanager
 def retries_in_stack() -> Iterator[list[Retry]]:
-    """Collects each `Retry` that wraps a handler within the block, also inside a middleware that is made of others."""
+    """Collect every `Retry` that wraps a handler inside the `with` block, including those nested in other middleware."""
     found: list[Retry] = []
     token = _stacked.set(found)
     try:
@@ -45,29 +45,34 @@ def retries_in_stack() -> Iterator[list[Retry]]:
 
 
 class Retry:
-    """Middleware that makes failed calls again, if possible at another node.
+    """Client middleware that retries failed calls, on a different node if possible.
 
-    A call with a stream from the caller is repeated until something has begun to read that stream; a call that streams
-    its reply, until the first item has been delivered.
+    A call is retried only if it definitely did not run, its method is idempotent, or the server can deduplicate it. A
+    streaming call is not retried once its request stream has been read or its first reply item has been delivered.
 
-    An error may say in its details, as `retry_after_s`, how long the same would fail again. The next attempt waits at
-    least that long; if that is more than `max_wait_s`, or than the deadline leaves, the call fails at once. Calls that
-    this process itself refuses, for their size or number, are repeated only after such a time.
+    If the error details contain `retry_after_s`, the next attempt waits at least that long. If that exceeds
+    `max_wait_s` or the remaining time, the call fails immediately. Calls rejected by the client's own size or load
+    limits are retried only if the error has `retry_after_s`.
 
-    When the outcome of a call with a key (see `IdempotencyKeys`) is unknown, only the server that was given it can
-    tell. So the call is repeated there alone, and until its deadline if it has one, whatever the number of attempts.
+    If a call with an idempotency key has an unknown outcome, it is retried only on the original server. If it has a
+    deadline, it is retried until then, regardless of `attempts`.
 
-    When a server sends a call on to another node with `Redirect`, and this client knows that node, the call is made
-    there. This happens up to five times, and counts neither as an attempt nor in the budget, since nothing has run.
+    A `Redirect` to a known node is followed up to five times. Redirects do not count as attempts or use the budget.
 
     Args:
-        attempts: at each call, the first one included; at least 1, which repeats nothing.
-        per_method: the same for single methods or services, as ``{"shop.Orders.get": 5, "shop.Bills": 1}``.
-        budget: bounds the share of calls that are repeated; by default a `RetryBudget()` of its own.
-        first_wait_s: upper bound of the wait before the first repetition, which usually follows at once; doubles with
-            each further one.
-        max_wait_s: upper bound of any wait.
-        rng: source of the jitter.
+        attempts: The maximum number of attempts per call, including the first. Use 1 to disable retries.
+        per_method: Overrides of `attempts`, by method or service name.
+        budget: Limits the fraction of calls that are retried. Defaults to a new `RetryBudget()`.
+        first_wait_s: The upper bound of the first backoff delay, in seconds. It doubles with each attempt. The first
+            retry is usually immediate.
+        max_wait_s: The upper bound of all backoff delays, in seconds.
+        rng: The random number generator for jitter.
+
+    Example:
+        ```python
+        retry = Retry(3, per_method={"shop.Orders.get": 5, "shop.Bills": 1})
+        rpcfw.connect(url, middleware=[retry])
+        ```
     """
 
     def __init__(
@@ -88,7 +93,11 @@ class Retry:
         self._rules = RetryRules(attempts, named, self.budget, first_wait_s, max_wait_s, rng or new_rng())
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler. Raises ValueError when each attempt at a call would get another key."""
+        """Wrap a handler so that failed calls are retried.
+
+        Raises:
+            ValueError: If `IdempotencyKeys` is placed after this middleware.
+        """
         if hasattr(inspect.unwrap(handler, stop=lambda inner: hasattr(inner, _GIVES_KEYS)), _GIVES_KEYS):
             raise ValueError(
                 "IdempotencyKeys must stand before Retry, middleware=[IdempotencyKeys(), Retry()]: behind it, each "
@@ -118,7 +127,7 @@ class Retry:
         return quick
 
     async def _repeat(self, handler: Handler, attempts: Attempts, failure: RpcError) -> Any:
-        """Make a call that has failed again, until it succeeds or there is to be no other attempt."""
+        """Retry a failed call until it succeeds or no more attempts are allowed."""
         try:
             while True:
                 wait_s = attempts.wait_s(failure)
@@ -130,7 +139,7 @@ class Retry:
                 except RpcError as error:
                     failure = error
         finally:
-            del failure  # whose traceback has this frame: a reference cycle
+            del failure  # break the reference cycle between the traceback and this frame
 
     async def _call_with_streams(self, handler: Handler, call: Call) -> Any:
         kind, source, began = call.method.kind, None, asyncio.get_running_loop().time()

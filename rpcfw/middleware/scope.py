@@ -1,4 +1,4 @@
-"""only_for: middleware for the calls of one interface, some of its methods, or methods with a marker."""
+"""Restricts middleware to one interface, to some of its methods, or to methods with a marker."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ _MAX_METHODS = 4096
 
 
 def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -> Middleware:
-    """Middleware that wraps only some calls, on either side.
-
-        only_for(Orders, audit, methods=["place", "cancel"])
+    """Apply client or server middleware to selected methods only.
 
     Args:
-        what: an interface, or the class of a marker for all methods that have one.
-        middleware: for those calls, the first outermost.
-        methods: names of the interface's methods; by default all of them. They are also chosen in services that extend
-            the interface.
+        what: An interface, or a marker class to select all methods with that marker.
+        middleware: The middleware to apply, outermost first.
+        methods: The names of the interface methods to select. Defaults to all methods. They are also selected in
+            services that extend the interface.
 
     Raises:
-        ValueError: the interface has no such method.
-        InterfaceError: `what` is no interface.
+        ValueError: If the interface has no method with one of the names.
+        InterfaceError: If `what` is not an interface.
+
+    Example:
+        ```python
+        rpcfw.serve(Shop(), middleware=[only_for(Orders, audit, methods=["place", "cancel"])])
+        ```
     """
     if not isinstance(what, type):
         raise TypeError(
@@ -43,10 +46,10 @@ def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -
 
 
 class _Scoped:
-    """Wraps the calls of the chosen methods.
+    """Middleware that applies other middleware to selected methods.
 
     Attributes:
-        scoped: the middleware; a client looks for retries there.
+        scoped: The inner middleware. Clients inspect it to find `Retry` instances.
     """
 
     def __init__(self, middleware: Sequence[Middleware], chosen: Callable[[MethodSpec], bool]) -> None:
@@ -54,13 +57,13 @@ class _Scoped:
         self._chosen = chosen
 
     def handles_at(self, method: MethodSpec) -> Sequence[type[Marker]]:
-        """The markers of a method that the middleware implements."""
+        """Return the marker types that the inner middleware handles for a method."""
         return [kind for wrap in self.scoped if self._chosen(method) for kind in getattr(wrap, "handles", ())]
 
     def __call__(self, handler: Handler) -> Handler:
         wrapped, chosen = chain(self.scoped, handler), self._chosen
 
-        @functools.wraps(wrapped)  # so that `Retry` finds what it wraps
+        @functools.wraps(wrapped)  # lets `Retry` inspect the wrapped handler
         def choose(call: Call) -> Awaitable[Any]:
             return (wrapped if chosen(call.method) else handler)(call)
 

@@ -1,4 +1,4 @@
-"""Routers, which decide which nodes may take a call. Each has its own module."""
+"""Routers, which select the nodes that are eligible for a call."""
 
 from rpcfw.router.leader import ToLeader
 from rpcfw.router.policy import Router

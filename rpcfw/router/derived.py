@@ -1,6 +1,6 @@
-"""A cache for what a router computes from a sequence of nodes.
+"""A cache for values that a router derives from a sequence of nodes.
 
-Balancers cache by the identity of a sequence, so a router has to return the same object for the same nodes.
+Balancers cache by sequence identity, so a router must return the same object for the same nodes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ GENERATION = 4096
 
 
 def weighted(nodes: Sequence[Node]) -> Sequence[Node]:
-    """The nodes with a registered weight above 0, as others should get no calls; all nodes when there is none."""
+    """Return the nodes with a positive registered weight, or all nodes if there are none."""
     found = [node for node in nodes if node.endpoint.weight > 0]
     return nodes if len(found) in (0, len(nodes)) else found
 
@@ -32,12 +32,12 @@ class Derived(Generic[T]):
 
     def __init__(self, make: Callable[[Sequence[Node]], T]) -> None:
         self._make = make
-        # Keeps the sequence, so that its id is not used again.
+        # Holds a reference to each sequence, so that its id is not reused.
         self._known: dict[int, tuple[Sequence[Node], T]] = {}
         self._left = GENERATION
 
     def of(self, nodes: Sequence[Node]) -> T:
-        """The result of `make` for these nodes."""
+        """Return the cached result of `make(nodes)`, computing it if necessary."""
         known = self._known.get(id(nodes))
         if known is None:
             if len(self._known) >= MAX_SEQUENCES:

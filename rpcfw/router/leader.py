@@ -1,4 +1,4 @@
-"""`ToLeader` sends calls to the node that earlier redirects named, for services with one leader."""
+"""Routing for services with a single leader."""
 
 from __future__ import annotations
 
@@ -9,16 +9,22 @@ from rpcfw.balancer.policy import Node
 
 
 class ToLeader:
-    """Sends the calls of a service to the node that the last `Redirect` named, until that node fails or is gone.
+    """A router that sends a service's calls to the target of its most recent `Redirect`.
 
-    Without it, a redirect only applies to its own call, and the next call may start at any node.
+    That node is used until it fails or is removed. Without this router, a redirect applies to only one call, and the
+    next call may go to any node.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, routers=[ToLeader()])
+        ```
     """
 
     def __init__(self) -> None:
         self._leaders: dict[str, str] = {}  # by service
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The leader alone if it is known, otherwise all nodes."""
+        """Return only the leader if it is known, otherwise all nodes."""
         service, route = call.method.service, call.route
         if route is not None:
             if route.redirects and route.pinned is not None:

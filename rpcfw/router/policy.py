@@ -1,4 +1,4 @@
-"""The interface of routers. A router narrows the nodes for a call; then a balancer picks one of them."""
+"""The router protocol. Routers filter the nodes for a call, and then the balancer picks one."""
 
 from __future__ import annotations
 
@@ -10,8 +10,16 @@ from rpcfw.balancer.policy import Node
 
 
 class Router(Protocol):
-    """Narrows the nodes for a call. One object serves one client, with all services that it calls."""
+    """The protocol for filtering the nodes that can receive a call. A client uses one instance for all services.
+
+    Example:
+        ```python
+        class OnlyGpu:
+            def route(self, nodes, call):
+                return [node for node in nodes if "gpu" in node.labels]
+        ```
+    """
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes that may take the call; an empty sequence means that none may. Must not modify `nodes`."""
+        """Return the nodes that are eligible for the call, which may be none. Must not modify `nodes`."""
         ...

@@ -1,7 +1,7 @@
-"""`Sticky` sends all calls with the same key to one node, for servers that keep state in memory.
+"""Sticky sessions, for servers that keep state in memory.
 
-Unlike with consistent hashing, a key never moves because a node joined, only when its own node is gone. Each client
-assigns its own keys, so another client may use another node for the same key.
+Unlike with consistent hashing, a key moves only when its node is removed, never when a node joins. Each client assigns
+keys independently, so two clients may use different nodes for the same key.
 """
 
 from __future__ import annotations
@@ -21,14 +21,20 @@ MAX_KEYS = 10_000
 
 
 class Sticky:
-    """Sends each key to its node. A new key, or one whose node is gone, gets the less busy of two random nodes.
+    """A router that sends all calls with the same key to the same node.
 
-    Calls without a key may go to any node, and so may a retry after the node has failed; the key keeps its node.
+    A new key, or a key whose node is gone, is assigned to the less busy of two random nodes. Calls without a key can go
+    to any node. A retry after a failure can also go to any node, without changing the key's assignment.
 
     Args:
-        key: gives the key of a call: `by_metadata("session")`, `by_argument("user_id")`, or a function of your own.
-        max_keys: the number of keys that are remembered; the least recently used are dropped.
-        rng: for choosing nodes.
+        key: A function that returns a call's key, such as `by_metadata("session")` or `by_argument("user_id")`.
+        max_keys: The maximum number of keys to track. The least recently used key is evicted first.
+        rng: The random number generator for choosing nodes.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, routers=[Sticky(by_metadata("session"))])
+        ```
     """
 
     def __init__(self, key: Key, *, max_keys: int = MAX_KEYS, rng: random.Random | None = None) -> None:
@@ -44,7 +50,7 @@ class Sticky:
         self._alone = Derived(_each_alone)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The node of the call's key."""
+        """Return the node assigned to the call's key, or all nodes if the call has no key."""
         key = self._key(call)
         if key is None or not nodes:
             return nodes

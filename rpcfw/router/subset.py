@@ -1,8 +1,8 @@
-"""`Subset` lets each client use a few nodes of a large cluster, always the same ones, with an even load on all nodes.
+"""Subsetting: each client uses a small, stable subset of a large cluster, and the load stays evenly spread.
 
-It uses rendezvous hashing of client and address. A new node enters a client's subset with probability size/N and
-replaces one node; a removed node is replaced by one other. Google's deterministic subsetting (Site Reliability
-Engineering, chapter 20) is more even, but changes all subsets when nodes change.
+Subsets are chosen by rendezvous hashing of the client ID and the node address. A new node enters a client's subset with
+probability size/N and replaces one node. A removed node is replaced by one other node. Google's deterministic
+subsetting ("Site Reliability Engineering", chapter 20) is more even, but changes all subsets when nodes change.
 """
 
 from __future__ import annotations
@@ -18,11 +18,14 @@ from rpcfw.router.derived import Derived, weighted
 
 
 def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:
-    """Choose `size` addresses for a client, in their given order; all of them when there are not more.
+    """Choose up to `size` addresses for a client, preserving their order.
 
-    The result only depends on the set of addresses and the client's ID, so it is the same in every process. The number
-    of clients per node varies randomly: with a hundred clients per node, by about a tenth. Takes about a microsecond
-    per address. Raises ValueError for a size under 1.
+    The choice depends only on the set of addresses and the client ID, so it is the same in every process. The number of
+    clients per node varies randomly, by about 10% at 100 clients per node. This takes about one microsecond per
+    address.
+
+    Raises:
+        ValueError: If `size` is less than 1.
     """
     if size < 1:
         raise ValueError(f"size={size!r} must be at least 1")
@@ -39,13 +42,19 @@ def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:
 
 
 class Subset:
-    """Only uses the nodes of this client's subset. An unavailable node is replaced until it is back.
+    """A router that restricts a client to a stable subset of the nodes.
 
-    Nodes with a registered weight of 0 are left out, unless all have it.
+    An unavailable node is replaced until it recovers. Nodes with a registered weight of 0 are excluded, unless all
+    weights are 0.
 
     Args:
-        client_id: a unique ID of this client, which should stay the same after a restart.
-        size: the number of nodes, 1 or more. Choose enough to lose a few without harm; 20 is usual.
+        client_id: A unique ID for this client. It should stay the same across restarts.
+        size: The number of nodes to use, at least 1. Choose enough to tolerate losing a few.
+
+    Example:
+        ```python
+        rpcfw.connect(urls, routers=[Subset("client-7", size=20)])
+        ```
     """
 
     def __init__(self, client_id: str, size: int = 20) -> None:
@@ -62,7 +71,7 @@ class Subset:
         self._chosen = Derived(self._choose)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes of the client's subset."""
+        """Return the nodes in this client's subset."""
         return self._chosen.of(nodes)
 
     def _choose(self, nodes: Sequence[Node]) -> Sequence[Node]:

@@ -1,4 +1,4 @@
-"""`ByTag` sends calls with a tag to the nodes with that tag, after Dubbo's tag router."""
+"""Tag-based routing, modelled on Dubbo's tag router."""
 
 from __future__ import annotations
 
@@ -11,14 +11,19 @@ from rpcfw.router.derived import Derived, weighted
 
 
 class ByTag:
-    """Sends tagged calls to the nodes with that tag, and all other calls to the nodes without a tag.
+    """A router that sends tagged calls to nodes with the same tag, and untagged calls to untagged nodes.
 
-    So a tagged node only gets calls that are meant for it. A node with a registered weight of 0 counts as absent.
+    A tagged node only receives calls with its tag. Nodes with a registered weight of 0 are ignored.
 
     Args:
-        metadata: the name of the metadata that contain the tag of a call.
-        label: the name of the label that contains the tag of a node.
-        fallback: whether a call may go to the untagged nodes when no node has its tag. Otherwise it fails.
+        metadata: The name of the metadata entry that holds a call's tag.
+        label: The name of the label that holds a node's tag.
+        fallback: Whether to use the untagged nodes if no node has the call's tag. If false, the call fails.
+
+    Example:
+        ```python
+        rpcfw.connect(url, routers=[ByTag(fallback=False)])
+        ```
     """
 
     def __init__(self, metadata: str = "tag", *, label: str = "tag", fallback: bool = True) -> None:
@@ -32,7 +37,7 @@ class ByTag:
         self._by_tag = Derived(self._group)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes with the call's tag."""
+        """Return the nodes that match the call's tag."""
         by_tag = self._by_tag.of(nodes)
         tag = call.metadata.get(self._metadata, "") if call.metadata_bytes else ""
         if isinstance(tag, bytes):

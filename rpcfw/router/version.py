@@ -1,4 +1,4 @@
-"""Routing by the version of the service: `ByVersion` selects one, `Canary` sends a share of calls to a new one."""
+"""Routing by service version. `ByVersion` selects one version, and `Canary` splits traffic between versions."""
 
 from __future__ import annotations
 
@@ -17,15 +17,22 @@ from rpcfw.balancer.policy import Node
 from rpcfw.router.derived import Derived, weighted
 
 _MAX_PARTS = 4
-"""A version also matches a prefix with up to this number of parts."""
+"""Maximum number of components in a version prefix."""
 
 
 class ByVersion:
-    """Only uses nodes with a version of the service: "2.1" matches "2.1" and "2.1.7", but not "2.10".
+    """A router that selects nodes by service version.
+
+    Versions match by prefix. For example, "2.1" matches "2.1" and "2.1.7", but not "2.10".
 
     Args:
-        version: the version for calls that do not ask for another; empty for any.
-        metadata: the name of the metadata with which a call may ask for another version; None to ignore metadata.
+        version: The default version. An empty string matches any version.
+        metadata: The name of a metadata entry that lets a call request a different version, or `None` to disable this.
+
+    Example:
+        ```python
+        rpcfw.connect(url, routers=[ByVersion("2", metadata="x-version")])
+        ```
     """
 
     def __init__(self, version: str = "", *, metadata: str | None = None) -> None:
@@ -41,7 +48,7 @@ class ByVersion:
         self._by_version = Derived(_by_prefix)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes with the wanted version."""
+        """Return the nodes that match the requested version."""
         wanted = self._version
         if self._metadata is not None and call.metadata_bytes:
             asked = call.metadata.get(self._metadata, "")
@@ -50,17 +57,23 @@ class ByVersion:
 
 
 class Canary:
-    """Sends a share of the calls to nodes of a new version, and the rest to nodes of all versions that are not named.
+    """A router that sends a fraction of calls to new versions of a service.
 
-    If no node has the version for a call, any node may take it: before the new version is deployed, and after all nodes
-    have it. A node with a registered weight of 0 counts as missing. With a key, all calls with the same key get the
-    same version, and those that get the new one keep it while its share grows. Of several new versions, grow the last
-    one only: a change of a share moves keys between the versions listed after it.
+    The remaining calls go to nodes whose version is not listed. If no node has the selected version, the other nodes
+    are used, so calls succeed both before and after a rollout. Nodes with a registered weight of 0 are ignored.
+
+    Calls with the same key always get the same version, and keys stay on a new version as its fraction grows. If you
+    list several versions, only increase the last one. Changing a fraction moves keys between the versions after it.
 
     Args:
-        shares: maps exact versions to their share of the calls, from 0 to 1 and at most 1 together: ``{"2.0": 0.05}``.
-        key: gives the key of a call, such as `by_metadata("user")`. Calls without a key are distributed randomly.
-        rng: for calls without a key.
+        shares: Exact versions mapped to their fraction of calls. Each is from 0 to 1, and the total is at most 1.
+        key: A function that returns a call's key. Calls without a key are distributed randomly.
+        rng: The random number generator for calls without a key.
+
+    Example:
+        ```python
+        rpcfw.connect(url, routers=[Canary({"2.0": 0.05}, key=by_metadata("user"))])
+        ```
     """
 
     def __init__(
@@ -83,7 +96,7 @@ class Canary:
         self._by_version = Derived(self._group)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes of the version chosen for the call."""
+        """Choose a version for the call and return its nodes."""
         by_version = self._by_version.of(nodes)
         key = self._key(call) if self._key is not None else None
         rest = self._random() if key is None else _unit(key)
@@ -100,7 +113,7 @@ class Canary:
         return by_version.get(None, nodes)
 
     def _group(self, nodes: Sequence[Node]) -> Mapping[str | None, Sequence[Node]]:
-        """The nodes by named version; those of all other versions are under None."""
+        """Group the nodes by version. Versions that are not in `shares` are grouped under `None`."""
         groups: dict[str | None, list[Node]] = {}
         for node in weighted(nodes):
             groups.setdefault(node.version if node.version in self._shares else None, []).append(node)
@@ -112,7 +125,7 @@ def _note(route: CallRoute, what: str) -> None:
 
 
 def _by_prefix(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
-    """The nodes by each version they match: "2.1.7" also matches "2.1" and "2"."""
+    """Index the nodes by every version prefix. For example, "2.1.7" also appears under "2.1" and "2"."""
     groups: dict[str, list[Node]] = {}
     for node in nodes:
         parts = node.version.split(".", _MAX_PARTS)[:_MAX_PARTS]

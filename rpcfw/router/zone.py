@@ -1,4 +1,4 @@
-"""`PreferZone` keeps calls in the client's zone while it has enough nodes."""
+"""Zone-aware routing."""
 
 from __future__ import annotations
 
@@ -12,18 +12,23 @@ from rpcfw.router.derived import Derived, weighted
 
 
 class PreferZone:
-    """Uses the nodes of one zone as long as they suffice for the zone's own calls, and all nodes otherwise.
+    """A router that keeps calls in the client's zone as long as that zone has enough nodes.
 
-    A router only sees available nodes, so it compares the zones with each other. The nodes suffice if the zone has at
-    least `min_share` of what it would have if all available nodes were spread evenly over the zones. With three zones
-    of ten nodes and 0.5, calls leave the zone when fewer than half of its nodes are available. Only nodes with a
-    registered weight above 0 count.
+    Otherwise, calls can go to any node. Routers only see available nodes, so the zone is compared with the average
+    number of available nodes per zone. Only nodes with a positive registered weight are counted.
 
     Args:
-        zone: the zone of this client.
-        label: the name of the label that contains a node's zone.
-        min_nodes: the smallest number of nodes that suffice, 1 or more.
-        min_share: see above, from 0 to 1; 0 if the zones differ in size on purpose.
+        zone: The zone of this client.
+        label: The name of the label that holds a node's zone.
+        min_nodes: The minimum number of nodes that the zone must have. Must be at least 1.
+        min_share: The minimum size of the zone as a fraction of the average, from 0 to 1. With three zones of ten
+            nodes, 0.5 moves calls out of the zone once fewer than four of its nodes are available. Use 0 if your zones
+            intentionally differ in size.
+
+    Example:
+        ```python
+        rpcfw.connect(url, routers=[PreferZone("eu")])
+        ```
     """
 
     def __init__(self, zone: str, *, label: str = "zone", min_nodes: int = 1, min_share: float = 0.5) -> None:
@@ -44,14 +49,14 @@ class PreferZone:
         self._near = Derived(self._choose)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """The nodes of the zone if they suffice, otherwise all."""
+        """Return the nodes in the client's zone if there are enough, otherwise all nodes."""
         near, why_not = self._near.of(nodes)
         if why_not and call.route is not None:
             call.route.note(asyncio.get_running_loop().time(), "router", why_not)
         return near
 
     def _choose(self, nodes: Sequence[Node]) -> tuple[Sequence[Node], str]:
-        """The nodes to use, and if these are not the zone's, the reason."""
+        """Return the nodes to use and, if the zone has too few, an explanation."""
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]

@@ -1,10 +1,13 @@
-"""Metrics, traces and an access log, as observers for ``observers=[...]``.
+"""Observers for metrics, tracing and access logging. Pass them to a server or client as `observers=[...]`.
 
+`AccessLog` has no extra dependencies. For the others, install `rpcfw[metrics]` or `rpcfw[tracing]`.
+
+Example:
+    ```python
     metrics = PrometheusMetrics()
     async with rpcfw.serve(Shop(), observers=[metrics, Tracing(), AccessLog()]), MetricsPage("127.0.0.1:9100"):
         ...
-
-`AccessLog` needs no other library. The others need ``pip install 'rpcfw[metrics]'`` or ``'rpcfw[tracing]'``.
+    ```
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""An access log in the standard library's logging: one record for each call, with the details as fields.
+"""An access log that writes one structured `logging` record per call.
 
-It contains no arguments, results or error messages, and only the metadata that are chosen by name. Text from callers
-cannot break a line.
+Records never contain arguments, results or error messages, and they only include the metadata you select. Text from
+callers cannot inject line breaks.
 """
 
 from __future__ import annotations
@@ -29,26 +29,28 @@ from rpcfw.telemetry.trace_ids import trace_of
 _access_log: contextvars.ContextVar[AccessLog | None] = contextvars.ContextVar(
     "rpcfw_access_log", default=None
 )
-"""What logs the call that is being served."""
+"""The access log for the current incoming call."""
 
 
 class AccessLog(Observer):
-    """Logs each call when it has ended.
+    """An observer that logs each call when it finishes.
 
-        logging.basicConfig(level=logging.INFO)
-        rpcfw.serve(Shop(), observers=[AccessLog()])
-
-    The level is INFO, or WARNING for errors of the server. Each record has these attributes if they are known:
-    ``rpc_method``, ``rpc_status_code``, ``error_type``, ``declared_error``, ``peer``, ``call_id``, ``duration_ms``,
-    ``deadline_ms``, ``request_bytes``, ``reply_bytes``, ``items_sent``, ``items_received``, ``refused``, ``trace_id``,
-    ``span_id``.
+    Server errors are logged at `WARNING` level and all other calls at `INFO`. Each record has the following attributes,
+    if known: `rpc_method`, `rpc_status_code`, `error_type`, `declared_error`, `peer`, `call_id`, `duration_ms`,
+    `deadline_ms`, `request_bytes`, `reply_bytes`, `items_sent`, `items_received`, `refused`, `trace_id` and `span_id`.
 
     Args:
-        logger: the logger, or its name.
-        sample_ratio: the share of successful calls that is logged, from 0 to 1. Errors are always logged.
-        slow_s: calls that took at least this number of seconds are always logged too.
-        metadata: names of metadata to log, in the field ``metadata``.
-        sides: `Side.SERVER` logs calls that a server handles, `Side.CLIENT` those that a client makes.
+        logger: A logger or a logger name.
+        sample_ratio: The fraction of successful calls to log, from 0 to 1. Errors are always logged.
+        slow_s: Always log calls that take at least this many seconds.
+        metadata: The metadata names to include in the record's `metadata` attribute.
+        sides: Use `Side.SERVER` to log incoming calls and `Side.CLIENT` to log outgoing calls.
+
+    Example:
+        ```python
+        logging.basicConfig(level=logging.INFO)
+        rpcfw.serve(Shop(), observers=[AccessLog()])
+        ```
     """
 
     def __init__(
@@ -77,20 +79,21 @@ class AccessLog(Observer):
 
     @property
     def sampled(self) -> Observer | None:
-        """Logs all calls that it is told of, so that a server needs not tell this one of all others.
+        """An observer that samples calls up front, so that the server can skip the unsampled ones.
 
-        None where it has to: for slow calls, for a program's own class, and where all calls are logged.
+        This is `None` if every call must be observed: when `slow_s` is set, `sample_ratio` is 1, or a subclass
+        overrides `begin()` or `end()`.
         """
         is_own = type(self).begin is AccessLog.begin and type(self).end is AccessLog.end
         return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
 
     def skips(self) -> bool:
-        """Whether a call that a server begins is logged only if it fails. Called in the context of its handler."""
+        """Return whether to skip the current incoming call unless it fails. Must run in the handler's context."""
         _access_log.set(self)
         return self._random() >= self._sample_ratio
 
     def call_id(self, call: Call) -> str:
-        """The ID of a call, which `JsonFormatter` adds to what its handler logs."""
+        """Return the ID of a call. `JsonFormatter` adds this ID to records logged by the call's handler."""
         context = call.server_context
         if not isinstance(context, ServerContext):
             return f"{self._run}-{next(self._numbers)}"
@@ -99,20 +102,20 @@ class AccessLog(Observer):
         return context.log_id
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call begins."""
+        """Assign an ID to a call that is starting, and return it."""
         if seen.side is Side.SERVER:
             _access_log.set(self)
         return self.call_id(seen.call)
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """A call has ended: log it, if it is chosen."""
+        """Log a finished call if it failed, was slow, or is sampled."""
         took_s = seen.ended_at - seen.began_at
         if seen.code is None and took_s < self._slow_s and self._random() >= self._sample_ratio:
             return
         self.log(seen, token)
 
     def log(self, seen: ObservedCall, call_id: str) -> None:
-        """Log a call that has ended."""
+        """Write the log record for a finished call."""
         took_s = seen.ended_at - seen.began_at
         declared = declared_name(seen.call.method, seen.error)
         is_fault = seen.code in FAULTS and not declared
@@ -145,7 +148,7 @@ class AccessLog(Observer):
         self._log(level, fields)
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """A server has refused a request before it became a call."""
+        """Log a request that the server rejected before dispatching it."""
         fields = {
             "rpc_method": as_line(refused.path),
             "rpc_status_code": refused.code.name,
@@ -178,26 +181,26 @@ class AccessLog(Observer):
 
 
 class _Sampled(Observer):
-    """Logs the calls that a log has chosen, and those that have failed."""
+    """An observer that logs sampled calls and failed calls."""
 
     def __init__(self, log: AccessLog) -> None:
         self._log = log
         self.sides = log.sides
 
     def skip(self, call: Call) -> Call | None:
-        """Whether it is told of a call only if that fails."""
+        """Return the call if it should be observed only on failure, otherwise `None`."""
         return call if self._log.skips() else None
 
     def skips_served(self, metadata: bytes) -> bool:
-        """The same for the compiled core."""
+        """Return whether the compiled core may skip this call unless it fails."""
         return self._log.skips()
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call begins, or is about to fail."""
+        """Return the ID of a call that is starting or is about to be reported as failed."""
         return self._log.call_id(seen.call)
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """It has ended."""
+        """Log a finished call."""
         self._log.log(seen, token)
 
 
@@ -205,13 +208,16 @@ _STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats each record of the standard library's logging as a line of JSON, with all its extra fields.
+    """A `logging` formatter that writes each record as one line of JSON, including its extra fields.
 
+    Records logged inside a handler also include `rpc_method`, and `call_id` if the server has an `AccessLog`.
+
+    Example:
+        ```python
         handler = logging.StreamHandler()
         handler.setFormatter(JsonFormatter())
         logging.basicConfig(level=logging.INFO, handlers=[handler])
-
-    Records that the handler of a call logs also have its ``rpc_method``, and with an `AccessLog` its ``call_id``.
+        ```
     """
 
     def format(self, record: logging.LogRecord) -> str:

@@ -1,7 +1,8 @@
-"""IdempotencyCache, the server's half: a call that comes again with its key gets the first outcome, and does not run.
+"""Server-side deduplication: a retry with a known idempotency key receives the stored outcome.
 
-The client's half is `IdempotencyKeys`; `Retry` makes a call again. Such a call names the memory that may know it. Where
-the server has another memory, or has forgotten the call, it refuses it rather than run it twice.
+On the client, `IdempotencyKeys` adds the keys and `Retry` resends the call. A retry carries the ID of the store that
+may hold its outcome. If the server has a different store or has evicted the entry, it rejects the retry to avoid
+running the call twice.
 """
 
 from __future__ import annotations
@@ -27,30 +28,35 @@ logger = get_logger("rpcfw")
 
 _PACKED_KEY = KEY.encode()
 _DRIFT = 0.05
-"""By how much the clocks of two hosts may differ in speed."""
+"""Maximum relative clock drift between two hosts."""
 
 
 class IdempotencyCache:
-    """Middleware of servers: runs a call that carries a key once, however often it comes.
+    """Server middleware that runs a call at most once per idempotency key.
 
-    The outcome, result or error, is remembered, and a call that comes again gets it. One that comes while the first
-    still runs waits for it. If the caller's connection breaks, the handler goes on until the call's deadline, for its
-    caller comes again; it is cancelled when nobody waits for it any more. What the handler sent beside its reply, as
-    metadata, is not sent again. Calls without a key, and those with streams, pass untouched.
+    The result or error is stored and returned for any retry with the same key. Reply metadata is not stored. A retry
+    that arrives while the first attempt is running waits for it. If the connection is lost, the handler keeps running
+    until the call's deadline so that the client can retry. It is cancelled once no caller is waiting. Streaming calls
+    and calls without a key are not affected.
 
-    A key names one call of a method. With other arguments it is refused, with INVALID_ARGUMENT: the outcome of another
-    call would be the wrong answer. So decoding a message must always give the same arguments: no random defaults.
-    Where callers log in, a key is that of one user: the same key of somebody else names another call.
+    Keys are scoped to the method and, with authentication, to the user. Reusing a key with different arguments fails
+    with `INVALID_ARGUMENT`. Arguments must therefore decode deterministically, so avoid random default values.
 
-    Put it last, after what refuses calls: a refusal must not be taken for the outcome of a call.
+    Place this middleware last, so that rejections by other middleware are not stored as outcomes.
 
     Args:
-        keep_s: an outcome is remembered this long, in seconds, at least 30.
-        max_entries: outcomes remembered at a time. To be of use after a lost connection, that should be as many calls
-            as come within the longest deadline and half a minute.
-        max_bytes: for their results.
-        store: where they are remembered, instead of in memory; the three above are then its own matter. Where handlers
-            raise `Redirect`, give it a method ``async def forget(key, method)``, for calls that have not run after all.
+        keep_s: How long to keep an outcome, in seconds. Must be at least 30.
+        max_entries: The maximum number of stored outcomes. To cover lost connections, allow for all calls that arrive
+            within your longest timeout plus 30 seconds.
+        max_bytes: The maximum total size of the stored results.
+        store: A store to use instead of the in-memory one. If set, the other arguments are ignored. If your handlers
+            raise `Redirect`, the store should also implement `async def forget(key, method)` to release the keys of
+            redirected calls.
+
+    Example:
+        ```python
+        rpcfw.serve(Shop(), middleware=[ConcurrencyLimit(100), IdempotencyCache()])
+        ```
     """
 
     def __init__(
@@ -68,11 +74,11 @@ class IdempotencyCache:
 
     @property
     def memory(self) -> str:
-        """The name of what is remembered here, which the server tells its clients in the handshake."""
+        """The ID of the store, which the server sends to clients during the handshake."""
         return self._store.memory
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that calls with an idempotency key run at most once."""
 
         async def run_once(call: Call) -> Any:
             if _PACKED_KEY not in call.metadata_bytes or call.method.kind is not CallKind.UNARY:
@@ -95,15 +101,16 @@ class IdempotencyCache:
             if run.task.cancelled():
                 raise unknown_outcome(call.method, "it was cancelled while running")
             if joined and run.task.exception() is not None:
-                raise copy_of(run.task.exception())  # each caller's traceback is its own
+                raise copy_of(run.task.exception())  # each caller needs its own traceback
             return run.task.result()
 
         return run_once
 
     def _earliest(self, call: Call, metadata: Mapping[str, str | bytes]) -> float | None:
-        """The time before which no attempt of this call came; None for the first attempt.
+        """Return the earliest time at which the first attempt could have arrived, or `None` if this is not a retry.
 
-        Raises RpcError ABORTED when the first one went to another memory.
+        Raises:
+            RpcError: `ABORTED` if the first attempt went to a server with a different store.
         """
         memory = metadata.get(MEMORY)
         if memory is None:
@@ -121,7 +128,7 @@ class IdempotencyCache:
     async def _run(
         self, handler: Handler, call: Call, identity: tuple[bytes, bytes], since: float | None
     ) -> Any:
-        """The outcome that the store knows, or else that of the handler, which the store is told."""
+        """Return the stored outcome if there is one. Otherwise, run the handler and store its outcome."""
         method, (key, digest) = call.method, identity
         known = await self._store.begin(key, method, since)
         if known is not None:
@@ -143,9 +150,9 @@ class IdempotencyCache:
                 and not is_redirect
                 and getattr(call.server_context, "begun", False)
             ):
-                # the handler ran, even if a call that it made was refused; callers that come again learn so too
+                # The handler ran, even if one of its downstream calls was rejected. Retries must see this too.
                 error.executed = True
-            if forget is not None:  # it has not run, and may come back when this node is the one for it
+            if forget is not None:  # the call did not run and may be redirected back here later
                 await forget(key, method)
             else:
                 await self._keep(identity, method, Outcome(error=error_to_keep(method, error)))
@@ -153,7 +160,7 @@ class IdempotencyCache:
         try:
             encoded = plan_of(method.result).encode(result)
             outcome = Outcome(encoded if isinstance(encoded, bytes) else b"".join(encoded))
-        except Exception as problem:  # the server says so to the caller in its own words
+        except Exception as problem:  # the server reports this error to the first caller itself
             message = f"{method.path}: its result cannot be serialized: {problem}"
             outcome = Outcome(error=RpcError(Code.INTERNAL, message, executed=True))
         await self._keep(identity, method, outcome)
@@ -168,7 +175,7 @@ class IdempotencyCache:
 
 
 class _Run:
-    """One run of a handler, and how many calls wait for it."""
+    """A running handler and the number of calls waiting for it."""
 
     __slots__ = ("_waiting", "digest", "task")
 
@@ -179,7 +186,7 @@ class _Run:
         self._waiting = 0
 
     async def wait(self, call: Call) -> None:
-        """Wait until it has ended. When the last call that waits is cancelled, the run is too."""
+        """Wait for the handler to finish. Cancelling the last waiting call also cancels the handler."""
         self._waiting += 1
         try:
             await asyncio.wait((self.task,))
@@ -187,13 +194,13 @@ class _Run:
             await self._outlive_connection(call)
             if self._waiting == 1 and not self.task.done():
                 self.task.cancel()
-                await asyncio.wait((self.task,))  # a handler counts until it has really ended
+                await asyncio.wait((self.task,))  # the call stays in progress until the handler exits
             raise
         finally:
             self._waiting -= 1
 
     async def _outlive_connection(self, call: Call) -> None:
-        """Where only the connection broke, let the run go on, until the deadline or a second cancellation."""
+        """If the connection was lost, let the handler run until the deadline or a second cancellation."""
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if not (call.server_context is not None and call.server_context.orphaned) or (
             task is not None and task.cancelling() > 1
@@ -203,11 +210,11 @@ class _Run:
             left_s = None if call.deadline == math.inf else max(0.0, call.remaining_s(loop))
             await asyncio.wait((self.task,), timeout=left_s)
         except asyncio.CancelledError:
-            return  # the first one is raised as soon as the run has been told
+            return  # `wait()` cancels the handler and re-raises the first cancellation
 
 
 def _retrieve_exception(task: asyncio.Task[Any]) -> None:
-    """No caller may be left to take the error, and asyncio would log it then."""
+    """Mark the task's exception as retrieved, so that asyncio does not log it if no caller is waiting."""
     if not task.cancelled():
         task.exception()
 

@@ -1,4 +1,4 @@
-"""Which calls are the same one: those with the same key, of the same method and user, with the same arguments."""
+"""Identifies duplicate calls by their idempotency key, method, user and arguments."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ _encode_unsorted = msgspec.msgpack.Encoder(enc_hook=_pack).encode
 
 
 def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:
-    """The key of a call with that of its method and its user; empty when it has none.
+    """Return the idempotency key scoped to the call's method and user, or empty bytes if there is no key.
 
-    Raises RpcError INVALID_ARGUMENT for a key that is too long.
+    Raises:
+        RpcError: `INVALID_ARGUMENT` if the key is too long.
     """
     given = metadata.get(KEY, b"")
     key = given.encode() if isinstance(given, str) else given
@@ -44,7 +45,7 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:
     if not key:
         return b""
     path = call.method.path.encode()
-    # a context that was written for a test may have no principal
+    # A fake context in a test may have no principal.
     user: str = getattr(call.server_context, "principal", NOBODY).name
     if not user:
         return path + b"\0" + key
@@ -52,12 +53,10 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:
 
 
 def digest_of(arguments: tuple[Any, ...]) -> bytes:
-    """The same for equal arguments. Empty for what cannot be encoded, which no peer has sent."""
+    """Return a hash of the arguments, or empty bytes if they cannot be encoded (never the case for remote calls)."""
     try:
         encoded = _encode_sorted(arguments)
-    except (
-        Exception
-    ):  # mappings are sorted only by text; those with other keys stay in the order that was sent
+    except Exception:  # only mappings with string keys can be sorted; others keep their original order
         try:
             encoded = _encode_unsorted(arguments)
         except Exception:
@@ -66,7 +65,7 @@ def digest_of(arguments: tuple[Any, ...]) -> bytes:
 
 
 def reused_key(call: Call) -> RpcError:
-    """The error for a key that came before with other arguments."""
+    """Create the error for an idempotency key that was reused with different arguments."""
     key = call.metadata[KEY]
     if isinstance(key, bytes):
         with contextlib.suppress(UnicodeDecodeError):

@@ -1,7 +1,7 @@
-"""IdempotencyKeys, the client's half: each call that must not run twice gets a key.
+"""Client-side idempotency keys for calls that must not run twice.
 
-With the key, `Retry` may make a call again although it may have run: the server's half, `IdempotencyCache`, answers it
-with the outcome of the first run. What a key means is decided there, not here.
+A key lets `Retry` resend a call that may already have run. The server's `IdempotencyCache` interprets the key and
+replies with the outcome of the first attempt.
 """
 
 from __future__ import annotations
@@ -25,19 +25,23 @@ _UNARY = CallKind.UNARY
 
 
 class IdempotencyKeys:
-    """Middleware of clients that gives each unary call of a method that is not idempotent a key of its own.
+    """Client middleware that adds a unique idempotency key to each unary call of a non-idempotent method.
 
-    It is of use with servers that have the middleware `IdempotencyCache`; others ignore it, and `Retry` knows which do.
-    All attempts of a call have the same key. Behind a `Retry` in the list, each would get another one, and be run: that
-    is refused with ValueError.
+    Use it with servers that have the `IdempotencyCache` middleware. Other servers ignore the keys, and `Retry` detects
+    this. Place it before `Retry`, so that all attempts of a call share one key. The opposite order raises `ValueError`.
 
-    A call that has a key already keeps it: ``with_options(stub, metadata={":key": "order-7"})`` makes a call that runs
-    once even if this process ends and another one makes it again, for as long as the server remembers it. For a server
-    without `IdempotencyCache`, which remembers nothing, such a call is refused before it is sent, if its key is text.
+    To choose the key yourself, use `with_options(stub, metadata={":key": "order-7"})`. The call then runs only once,
+    even if another process sends it again, for as long as the server keeps the outcome. A call with a string key is
+    rejected before it is sent if the server has no `IdempotencyCache`.
 
     Args:
-        rng: source of the keys, 128 random bits each. It must not be that of another client, and is replaced after a
-            fork.
+        rng: The random number generator for the 128-bit keys. It must not produce the same sequence as that of another
+            client. It is replaced after a fork.
+
+    Example:
+        ```python
+        rpcfw.connect(url, middleware=[IdempotencyKeys(), Retry()])
+        ```
     """
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
@@ -45,12 +49,12 @@ class IdempotencyKeys:
         self._process = os.getpid()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Wrap a handler so that its calls carry idempotency keys."""
         return _Keyed(self, handler)
 
     def with_key(self, call: Call) -> Call:
-        """The call with a key: its own, or a new one."""
-        if self._process != os.getpid():  # the parent draws the same ones
+        """Return the call with an idempotency key, generating one if it has none."""
+        if self._process != os.getpid():  # after a fork, the parent would generate the same keys
             self._rng, self._process = new_rng(), os.getpid()
         if not call.metadata_bytes:
             metadata = _HEAD + self._rng.randbytes(_KEY_BYTES)
@@ -66,12 +70,12 @@ DedupeKeys = IdempotencyKeys  # the older name
 
 
 class _Keyed:
-    """Gives a call a key and passes it on."""
+    """A handler that adds an idempotency key to each call."""
 
     __slots__ = ("__wrapped__", "_keys")
 
     gives_keys = True
-    """Tells `Retry` that it must not stand before this."""
+    """Marks that `Retry` must come after this middleware."""
 
     def __init__(self, keys: IdempotencyKeys, handler: Handler) -> None:
         self._keys = keys

@@ -1,4 +1,4 @@
-"""How a call ended, as it is remembered, and what a caller gets of it."""
+"""The stored outcome of a call, and the errors that are derived from it."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from rpcfw.errors import Code, RpcError
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """How a call ended: a result, as bytes of its declared type; or an error, RpcError or a declared one.
+    """The stored result or error of a call.
 
     Attributes:
-        digest: of the call's arguments. A key that comes with other arguments is refused by it, unless a store does not
-            give it back.
+        result: The result, encoded as its declared type.
+        error: An `RpcError` or a declared error, if the call failed.
+        digest: A hash of the arguments, used to detect a key that is reused with different arguments. The check is
+            skipped if the store does not return the hash.
     """
 
     result: bytes = b""
@@ -22,18 +24,18 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 def unknown(method: MethodSpec, why: str) -> Outcome:
-    """The outcome of a call of which only this is known: it may have run."""
+    """Create the outcome for a call that may or may not have run."""
     return Outcome(error=unknown_outcome(method, why))
 
 
 def unknown_outcome(method: MethodSpec, why: str) -> RpcError:
-    """The error for a call that may have run."""
+    """Create the `ABORTED` error for a call that may or may not have run."""
     message = f"{method.path}: what became of the first attempt of this call cannot be known: {why}"
     return RpcError(Code.ABORTED, message, {"outcome": "unknown"}, executed=True)
 
 
 def error_to_keep(method: MethodSpec, error: Exception) -> Exception:
-    """What to remember of an error: a copy of those that reach callers as themselves, else what the caller is told."""
+    """Return the error to store: a copy of an `RpcError` or declared error, otherwise an `UNKNOWN` error."""
     if isinstance(error, (RpcError, *method.raises)):
         return copy_of(error)
     message = f"{method.path} failed with {type(error).__name__}; the server's log has the traceback"
@@ -41,7 +43,7 @@ def error_to_keep(method: MethodSpec, error: Exception) -> Exception:
 
 
 def copy_of(error: BaseException | None) -> Exception:
-    """The same error without its traceback, which would keep the frames of its call alive."""
+    """Copy an exception without its traceback, which would keep the call's frames alive."""
     assert isinstance(error, Exception)
     copied: Exception = type(error).__new__(type(error), *error.args)
     copied.args = error.args

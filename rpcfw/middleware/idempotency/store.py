@@ -1,4 +1,4 @@
-"""Where the outcomes of calls are kept by their keys: the protocol, and the store in memory."""
+"""The `IdempotencyStore` protocol and its in-memory implementation."""
 
 from __future__ import annotations
 
@@ -13,54 +13,68 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw.middleware.idempotency.outcome import Outcome, unknown
 
 MARGIN_S = 30.0
-"""How long a message may be on its way: a connection that is silent for longer is given up by its keepalive."""
+"""Maximum transit time of a message. The keepalive closes any connection that is silent for longer."""
 _ENTRY_BYTES = 450
-"""What an entry takes beside its result."""
+"""Memory overhead of an entry, excluding its result."""
 
 
 class IdempotencyStore(Protocol):
-    """Remembers calls by key. One that outlives its server lets a call be repeated at the server's next run.
+    """The protocol for storing call outcomes by idempotency key.
 
-    Attributes:
-        memory: names what is remembered here, for as long as it is: a store that is lost with its process has another
-            name in the next one, all servers that share a store have the same.
+    With a persistent store, clients can safely retry calls across server restarts.
     """
 
     @property
     def memory(self) -> str:
-        """See above."""
+        """The ID of the stored data.
+
+        Servers that share a store must return the same ID. The ID must change whenever the data is lost, for example
+        when an in-memory store is restarted.
+        """
         ...
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
-        """A call is about to run: None to let it, or its outcome if it is known. In one step: of two, one gets None.
+        """Atomically claim a key, or return the outcome that is already stored for it.
 
         Args:
-            key: names the call.
-            method: what it calls; errors are its declared ones, or RpcErrors.
-            since: None where it comes for the first time. Else no attempt came before this time of the loop's clock: if
-                anything that came later may have been forgotten, an unknown key must get `unknown` as its outcome.
+            key: The idempotency key.
+            method: The method being called. Stored errors are either its declared errors or `RpcError`.
+            since: `None` for a first attempt. For a retry, the earliest event loop time at which an attempt could have
+                arrived. If the key is not found and entries since that time may have been evicted, return an
+                `unknown()` outcome.
 
-        Raises RpcError, with ``executed=False``, when the store cannot be reached.
+        Returns:
+            `None` if the call should run, otherwise its outcome. Only one call per key may receive `None`.
+
+        Raises:
+            RpcError: If the store is unreachable. The error must have `executed=False`.
         """
         ...
 
     async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
-        """The call that `begin` let run has ended so. What it raises is logged, and the outcome is not remembered."""
+        """Store the outcome of a call claimed with `begin()`.
+
+        If this raises, the error is logged and the outcome is lost.
+        """
         ...
 
 
 class MemoryIdempotencyStore:
-    """The store in memory, which ends with its process.
+    """An in-memory `IdempotencyStore`. Its contents are lost when the process exits.
 
-    The first message of a call may be slow, and arrive after the second one has been run. So outcomes of calls that
-    came again are kept for `keep_s` in any case. They have half of the room; where it is full, such calls do not run.
+    A delayed first attempt can arrive after its retry has run, so the outcomes of retries are never evicted before
+    `keep_s`. Half of the capacity is reserved for them. When that half is full, further retries are rejected.
 
     Args:
-        keep_s: an outcome is remembered this long, at least 30 s.
-        max_entries: outcomes remembered at a time, at least 2; beyond it the oldest is forgotten. Half of them are for
-            calls that came again.
-        max_bytes: the same for their size.
-        rng: names the memory.
+        keep_s: How long to keep an outcome, in seconds. Must be at least 30.
+        max_entries: The maximum number of outcomes, at least 2. The oldest outcome is evicted first.
+        max_bytes: The maximum total size of the outcomes.
+        rng: The random number generator for the store's ID.
+
+    Example:
+        ```python
+        IdempotencyCache(store=MemoryIdempotencyStore(keep_s=3600))
+        ```
     """
 
     def __init__(
@@ -79,17 +93,17 @@ class MemoryIdempotencyStore:
         self._keep_s = keep_s
         self._running: dict[
             bytes, tuple[float, bool]
-        ] = {}  # when the call came, and whether it had come before
+        ] = {}  # key -> (start time, whether the call is a retry)
         self._running_repeats = 0
         self._ended = _Outcomes(max_entries - max_entries // 2, max_bytes - max_bytes // 2)
         self._ended_repeats = _Outcomes(max_entries // 2, max_bytes // 2)
-        self._forgotten_at: float | None = None  # when the latest call came that is remembered no more
+        self._forgotten_at: float | None = None  # start time of the most recent evicted call
 
     def __len__(self) -> int:
         return len(self._ended.entries) + len(self._ended_repeats.entries)
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
-        """See `IdempotencyStore`."""
+        """Claim a key and return `None`, or return its stored outcome. See `IdempotencyStore.begin`."""
         now = asyncio.get_running_loop().time()
         repeats = self._ended_repeats
         for outcomes in (self._ended, repeats):
@@ -112,7 +126,7 @@ class MemoryIdempotencyStore:
         return None
 
     async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
-        """See `IdempotencyStore`."""
+        """Store the outcome of a call, evicting the oldest outcomes if necessary."""
         now = asyncio.get_running_loop().time()
         begun_at, is_repeat = self._running.pop(key, (now, False))
         self._running_repeats -= is_repeat
@@ -127,7 +141,7 @@ class MemoryIdempotencyStore:
             self._forget_oldest(outcomes)
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
-        """The call that `begin` let run has done nothing."""
+        """Release a key claimed with `begin()` for a call that had no effect."""
         _, is_repeat = self._running.pop(key, (0.0, False))
         self._running_repeats -= is_repeat
 
@@ -144,7 +158,7 @@ class _Entry(NamedTuple):
 
 
 class _Outcomes:
-    """Outcomes by key, the oldest first, and the room for them."""
+    """Outcomes by key, oldest first, with limits on their number and size."""
 
     __slots__ = ("bytes", "entries", "max_bytes", "max_entries")
 
