@@ -29,7 +29,7 @@ _UNARY = CallKind.UNARY
 _GIVES_KEYS = "gives_keys"
 """The attribute that marks handlers created by `IdempotencyKeys`."""
 _DEPOSITED_TOGETHER = 32
-"""Number of calls deposited in the budget per batch. Reading the clock for each call would dominate the cost."""
+"""Number of calls per budget deposit. Reading the clock for each call would dominate the cost."""
 _stacked: ContextVar[list[Retry] | None] = ContextVar("rpcfw_stacked", default=None)
 
 

@@ -1,4 +1,4 @@
-"""Where servers register and clients find them: the `Registry` protocol and one module for each kind of registry."""
+"""Service discovery: the `Registry` protocol and its implementations."""
 
 from rpcfw.registry.file import FileRegistry
 from rpcfw.registry.memory import MemoryRegistry, MemoryStore

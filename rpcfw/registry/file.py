@@ -1,8 +1,9 @@
-"""Endpoints from a TOML or JSON file, which is read again when it changes.
+"""Service discovery from a TOML or JSON file, which is reloaded when it changes.
 
-``[services]`` has a list of URLs for each service, or a table of ``version`` and ``endpoints``; ``"*"`` stands for all
-services that are not named. A program should write a new file and rename it over the old one. A file that is changed in
-place is read once it has stayed the same for one interval. After Prometheus's file-based discovery.
+The `[services]` table maps each service to a list of URLs, or to a table with `version` and `endpoints`. The key `"*"`
+matches all other services. To update the file from a program, write a new file and rename it over the old one. A file
+that is modified in place is only loaded once it has been unchanged for one interval. Based on Prometheus's file-based
+discovery.
 """
 
 from __future__ import annotations
@@ -34,15 +35,22 @@ _State = tuple[int, bytes]
 
 
 class FileRegistry:
-    """Lists the endpoints in a file. While a service is watched, it checks the file for changes.
+    """A read-only registry that loads endpoints from a TOML or JSON file.
+
+    The file is checked for changes while any service is being watched.
 
     Args:
-        path: of a file whose name ends in ``.toml`` or ``.json``. It may be created later.
-        interval_s: seconds between two checks, above 0.
+        path: The path of a `.toml` or `.json` file. The file does not have to exist yet.
+        interval_s: The time between checks, in seconds. Must be positive.
 
     Attributes:
-        problem: what is wrong with the file, with its line; empty when nothing is. Meanwhile the last valid content is
-            used.
+        problem: The current error, including its line number, or an empty string. While the file is invalid, its last
+            valid content is used.
+
+    Example:
+        ```python
+        rpcfw.connect(FileRegistry("/etc/shop/services.toml"))
+        ```
     """
 
     def __init__(self, path: str | os.PathLike[str], *, interval_s: float = 1.0) -> None:
@@ -62,7 +70,11 @@ class FileRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> FileRegistry:
-        """Read ``file:///etc/shop/services.toml?interval_s=1``. Raises ValueError that names the URL and the fix."""
+        """Create a registry from a URL like `file:///etc/shop/services.toml?interval_s=1`.
+
+        Raises:
+            ValueError: If the URL is invalid.
+        """
         parts = urlsplit(url)
         if parts.netloc or not parts.path.startswith("/"):
             raise ValueError(
@@ -78,18 +90,22 @@ class FileRegistry:
             raise ValueError(f"{url!r}: {error}") from None
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Refuse: entering raises RpcError FAILED_PRECONDITION."""
+        """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
         return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered: add it to {self._path} under "
             f'"{registration.service}", or use a registry that servers can register at, such as zeroconf://'
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`."""
+        """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """The services in the file. Raises RpcError UNAVAILABLE, or UNIMPLEMENTED if it has a list for any service."""
+        """Return the names of the services in the file.
+
+        Raises:
+            RpcError: `UNAVAILABLE` if the file cannot be loaded, or `UNIMPLEMENTED` if it has a `"*"` entry.
+        """
         if self._task is None or self._listing is None:
             self._taken = None
             await self._read_file()
@@ -98,7 +114,7 @@ class FileRegistry:
         return named(self._listing)
 
     async def close(self) -> None:
-        """End the watches and stop reading the file. May be called again."""
+        """Stop all watches and stop polling the file. Safe to call more than once."""
         self._hub.close()
         task, self._task = self._task, None
         if task is not None:
@@ -120,7 +136,7 @@ class FileRegistry:
             self._task = None
 
     async def _follow(self) -> None:
-        self._taken = None  # it may have changed while nobody watched
+        self._taken = None  # the file may have changed since the last watch
         while True:
             await self._read_file()
             if self._listing is not None:
@@ -132,7 +148,7 @@ class FileRegistry:
         """Read the file if it has changed, and set `problem`."""
         loop = asyncio.get_running_loop()
         try:
-            # In a thread: a network file system or a large file may take long.
+            # Use a thread, because a network file system or a large file can be slow.
             found = await loop.run_in_executor(None, _check_file, self._path, self._taken, self._seen)
         except FileNotFoundError:
             self._set_problem(f"{self._path} does not exist")
@@ -156,7 +172,7 @@ class FileRegistry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _FileCheck:
-    """The result of one check of the file; `fault` says why there is no listing."""
+    """The result of checking the file. `fault` is the error message if it could not be parsed."""
 
     state: _State
     read: bool = False

@@ -1,8 +1,8 @@
-"""Keeps the registrations of one process in a store with leases: it makes and renews them, and removes them at the end.
+"""Creates, renews and removes a process's registrations in a store with leases.
 
-One task does all of it in order, so that two operations on a key never race. It compares the desired registrations with
-what the store was told and works off the differences, through any number of outages: the reconciling loop of
-Kubernetes' controllers. A `LeaseStore` talks to the store.
+A single task performs all operations in order, so operations on the same key never race. Like a Kubernetes controller,
+it reconciles the store with the desired state and keeps retrying through outages. A `LeaseStore` communicates with the
+store.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ log = get_logger("rpcfw.registry")
 
 RENEWALS_PER_LEASE = 3
 LEAVING_S = 1.0
-"""How long leaving a block waits for the store. What is not removed by then is removed later, or expires."""
+"""How long to wait for deregistration. After that, the entry is removed in the background or expires."""
 
 
 class LeaseStore(Protocol):
-    """Keeps the registrations of one process while their leases are renewed. Each method may raise StoreUnavailable."""
+    """The protocol for storing a process's registrations under leases. Any method may raise `StoreUnavailable`."""
 
     async def put(self, registration: Registration) -> None:
-        """Store a registration, in place of any other under its key."""
+        """Store a registration, replacing any existing one with the same key."""
         ...
 
     async def remove(self, registration: Registration) -> None:
@@ -38,16 +38,16 @@ class LeaseStore(Protocol):
         ...
 
     async def renew(self, registrations: Collection[Registration]) -> Iterable[str]:
-        """Renew the leases of these registrations. Gives the keys of those that the store has lost."""
+        """Renew the leases of the registrations, and return the keys of any that the store has lost."""
         ...
 
     async def end(self) -> None:
-        """All registrations are removed: release whatever else is held in the store."""
+        """Release any remaining resources in the store after all registrations have been removed."""
         ...
 
 
 class _Block:
-    """One ``register`` block. `known` is done once the store has its registration."""
+    """An active `register()` context. The `known` future completes once the registration is stored."""
 
     __slots__ = ("known", "registration")
 
@@ -57,15 +57,15 @@ class _Block:
 
 
 class LeaseKeeper:
-    """The registrations of one process in one store.
+    """Maintains a process's registrations in one store.
 
     Args:
-        store: where they are kept.
-        lease_s: length of the lease; it is renewed after a third of that.
-        timeout_s: how long entering `register` waits for the store.
-        report: called with each problem as a sentence, and with an empty text when it is over.
-        rng: for the jitter of renewals and retries.
-        check: raises ValueError for a registration that the store cannot keep.
+        store: The store.
+        lease_s: The lease duration. Leases are renewed after a third of this time.
+        timeout_s: How long `register()` waits for the store.
+        report: Called with each error message, and with an empty string on recovery.
+        rng: The random number generator for jitter in renewals and retries.
+        check: A function that raises `ValueError` for a registration that the store cannot hold.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class LeaseKeeper:
 
     @contextlib.asynccontextmanager
     async def register(self, registration: Registration) -> AsyncIterator[None]:
-        """Keep a registration while the block runs; see `Registry.register`."""
+        """Register a service for the duration of an `async with` block. See `Registry.register`."""
         if self._closed:
             raise RpcError(
                 Code.FAILED_PRECONDITION, "the registry is closed: register before close, or open another"
@@ -132,7 +132,7 @@ class LeaseKeeper:
         self._changed.set()
 
     async def close(self) -> None:
-        """Remove all registrations, for at most `LEAVING_S`, and end. May be called again."""
+        """Remove all registrations and stop, waiting at most `LEAVING_S`. Safe to call more than once."""
         self._closed = True
         for block in [block for stack in self._held.values() for block in stack]:
             self._drop(block)
@@ -153,7 +153,7 @@ class LeaseKeeper:
         return stack[-1] if stack else None
 
     def _drop(self, block: _Block) -> bool:
-        """A block is left. True when the desired state has changed by it."""
+        """Remove a `register()` context, and return whether this changed the desired state."""
         key = block.registration.key
         stack = self._held.get(key, [])
         if block not in stack:
@@ -176,7 +176,7 @@ class LeaseKeeper:
             self._task = asyncio.create_task(self._run(), name="rpcfw registrations")
 
     async def _until_removed(self, key: str) -> None:
-        """Wait until the store has removed the registration of a block that was left, for at most `LEAVING_S`."""
+        """Wait up to `LEAVING_S` for the store to remove a registration."""
         waiter = asyncio.get_running_loop().create_future()
         self._leaving.setdefault(key, []).append(waiter)
         with contextlib.suppress(TimeoutError):
@@ -220,13 +220,13 @@ class LeaseKeeper:
             await self._change_until(self._renew_at)
 
     async def _change_until(self, until: float) -> None:
-        """Wait until this time, or until the desired state changes: a new registration must not wait for a backoff."""
+        """Wait until `until` or until the desired state changes, so that a backoff does not delay new registrations."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await self._changed.wait()
 
     async def _reconcile(self) -> None:
-        """Renew the leases if it is time, then send the store all differences."""
+        """Renew the leases if they are due, then apply all pending changes to the store."""
         now = asyncio.get_running_loop().time()
         if self._renewal_requested:
             self._renewal_requested, self._renew_at = False, now

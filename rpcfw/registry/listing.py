@@ -1,7 +1,6 @@
-"""The endpoints of services as people write them down: a list of URLs for each service, or one list for all.
+"""Validates user-written endpoint lists and converts them to registrations.
 
-Validates the lists and makes registrations of them; reading files is `file`'s part. The lists come from code or from a
-file of this host and are trusted, so labels that name certificates are kept.
+The lists come from code or from a local file. They are trusted, so labels that refer to certificates are kept.
 """
 
 from __future__ import annotations
@@ -14,19 +13,19 @@ from rpcfw.errors import CopiedError
 from rpcfw.registry.registration import Registration
 
 ANY = "*"
-"""Stands for all services that have no list of their own."""
+"""The wildcard that matches every service without its own entry."""
 MAX_LISTED = 4096
-"""The largest number of endpoints of one service."""
+"""Maximum number of endpoints per service."""
 ENTRY_MEMBERS = ("version", "endpoints")
 """The keys that the table of a service may have."""
 
 
 class ListingError(CopiedError, ValueError):
-    """A list cannot be used. The message names the service, the value and the fix.
+    """Raised for an invalid endpoint list.
 
     Attributes:
-        service: the service whose list it is.
-        value: the wrong value, as written; empty when the whole list is wrong.
+        service: The service with the invalid list.
+        value: The invalid value as written, or an empty string if the whole list is invalid.
     """
 
     def __init__(self, service: str, message: str, value: object = "") -> None:
@@ -36,11 +35,13 @@ class ListingError(CopiedError, ValueError):
 
 
 class Listing:
-    """The endpoints of each service. Immutable. Raises ListingError.
+    """An immutable mapping of services to endpoints.
 
     Args:
-        services: maps the name of a service, or `ANY`, to URLs, or to a table with ``endpoints`` and the service's
-            ``version``.
+        services: Maps each service name, or `ANY`, to a list of URLs or to a table with `endpoints` and `version`.
+
+    Raises:
+        ListingError: If an entry is invalid.
     """
 
     def __init__(self, services: Mapping[str, object]) -> None:
@@ -56,17 +57,17 @@ class Listing:
             self._of[service] = version, _endpoints(service, urls)
 
     def registrations(self, service: str) -> frozenset[Registration]:
-        """The registrations of a service; none when it is not listed."""
+        """Return the registrations of a service, which are empty if it is not listed."""
         version, endpoints = self._of.get(service) or self._of.get(ANY) or ("", ())
         return frozenset(Registration(service, endpoint, version) for endpoint in endpoints)
 
     def services(self) -> frozenset[str]:
-        """The names of the services that have endpoints, without `ANY`."""
+        """Return the names of the services that have endpoints, excluding `ANY`."""
         return frozenset(service for service, (_, endpoints) in self._of.items() if endpoints) - {ANY}
 
     @property
     def names_all(self) -> bool:
-        """Whether `services` is complete: nothing is listed under `ANY`."""
+        """Whether `services()` is complete, meaning that there is no wildcard entry."""
         return ANY not in self._of
 
 

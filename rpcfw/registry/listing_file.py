@@ -1,7 +1,7 @@
-"""Reads a file that lists servers, TOML or JSON by its name. Errors name the line and how to fix it.
+"""Parses a TOML or JSON list of servers, with error messages that include the line number and a fix.
 
-People write these files, so spaces around names and URLs are ignored, and the error for a name without quotes shows the
-corrected line. `rpcfw.registry.file` decides when to read.
+These files are written by hand, so whitespace around names and URLs is ignored, and the error for an unquoted name
+shows the corrected line. `rpcfw.registry.file` decides when to load the file.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from rpcfw._core.text.text_input import TextError, hint_at, json_of, text_of
 from rpcfw.registry.listing import ENTRY_MEMBERS, Listing, ListingError
 
 MAX_FILE_BYTES = 1 << 20
-"""The largest file that is read."""
+"""Maximum file size."""
 FORMAT = 1
-"""The newest format that is read. The number in the file is optional."""
+"""The newest supported format version. Files do not have to specify a version."""
 SUFFIXES = (".toml", ".json")
 _LONGEST_SAMPLE = 200
 
 
 class ListingFileError(Exception):
-    """A file cannot be used; the message names it and the line."""
+    """Raised for an invalid file. The message includes the path and the line number."""
 
 
 def read_listing(path: str, data: bytes) -> Listing:
-    """Parse the content of the file at this path. Raises ListingFileError."""
+    """Parse a file's content according to the extension of `path`, or raise `ListingFileError`."""
     if len(data) > MAX_FILE_BYTES:
         raise ListingFileError(f"{path} is larger than {MAX_FILE_BYTES:,} bytes")
     try:
@@ -69,7 +69,7 @@ def _services(path: str, text: str, content: Any) -> dict[str, Any]:
 
 
 def _toml_of(text: str) -> Any:
-    """Raises TextError."""
+    """Parse TOML, or raise `TextError`."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -87,7 +87,7 @@ def _toml_of(text: str) -> Any:
 
 
 def _unquoted(line: str) -> str:
-    """The corrected line for a key that needs quotes, such as ``*``; empty for other errors."""
+    """Return a hint with the corrected line if a key such as `*` needs quotes, otherwise an empty string."""
     found = re.match(r"""\s*([^\s"'=\[\]#]+)\s*=\s*(.*)""", line)
     if found is None or re.fullmatch(r"[\w.-]+", found[1], re.ASCII):
         return ""
@@ -95,7 +95,7 @@ def _unquoted(line: str) -> str:
 
 
 def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
-    """Raise ListingFileError for nested tables, which is how TOML reads a name with dots and without quotes."""
+    """Raise `ListingFileError` for an unquoted dotted name, which TOML parses as nested tables."""
     parts = [name]
     while isinstance(value, Mapping) and value:
         key = next(iter(value))
@@ -119,7 +119,7 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
 
 
 def _line(text: str, *words: str) -> int:
-    """The line of the last of these words, each searched for after the one before; words not found are skipped."""
+    """Search for the words in order and return the line number of the last match. Missing words are skipped."""
     at = 0
     for word in words:
         found = re.compile(rf"(?<!\w){re.escape(word)}(?!\w)").search(text, at)

@@ -1,8 +1,8 @@
-"""A registry in memory: any number of `MemoryRegistry` objects that share one `MemoryStore`.
+"""An in-memory registry for tests, simulated clusters and servers within one process.
 
-For tests, simulated clusters and servers within one process. Nothing here does I/O. It has leases and outages like a
-registry on a network, so a program behaves the same with either. A `MemoryStore` stands for the registry's server, a
-`MemoryRegistry` for one process's client of it. As in etcd, a client renews its leases at a third of their length.
+It does no I/O, but it models leases and outages so that programs behave as they would with a network registry.
+`MemoryStore` plays the role of the registry server, and each `MemoryRegistry` is one process's client. As in etcd,
+clients renew their leases after a third of the lease duration.
 """
 
 from __future__ import annotations
@@ -21,14 +21,20 @@ from rpcfw.registry.registration import Registration
 from rpcfw.registry.snapshots import SnapshotHub
 
 _RENEWALS = 3
-"""How often a lease is renewed before it would end."""
+"""Number of renewals per lease period."""
 
 
 class MemoryStore:
-    """The registrations that several `MemoryRegistry` objects share. One object serves one event loop.
+    """The shared storage behind one or more `MemoryRegistry` clients. Use it from a single event loop.
 
     Args:
-        lease_s: how long a registration remains after its server has died, in seconds, above 0.
+        lease_s: How long a registration remains after its server dies, in seconds. Must be positive.
+
+    Example:
+        ```python
+        store = MemoryStore(lease_s=5)
+        for_server, for_client = MemoryRegistry(store), MemoryRegistry(store)
+        ```
     """
 
     def __init__(self, *, lease_s: float = 10.0) -> None:
@@ -44,7 +50,10 @@ class MemoryStore:
     # ------------------------------------------------------------------------------------------- outages
 
     def stop(self, *, forget: bool = False) -> None:
-        """Simulate an outage until `start`. No lease ends in it. With `forget`, all registrations are lost."""
+        """Simulate an outage until `start()`.
+
+        Leases do not expire meanwhile. Set `forget` to drop all registrations.
+        """
         self._stopped = "the store in memory is stopped; call its start()"
         for entry in self._entries.values():
             entry.cancel_timer()
@@ -55,7 +64,7 @@ class MemoryStore:
             registry.problem = self._stopped
 
     def start(self) -> None:
-        """End the outage. Remaining registrations get a new lease, and servers register again what was lost."""
+        """End the outage. Remaining registrations get a new lease, and servers restore any that were lost."""
         if not self._stopped:
             return
         self._stopped = ""
@@ -71,7 +80,7 @@ class MemoryStore:
     # ------------------------------------------------------------------------------------ for registries
 
     def join(self, registry: MemoryRegistry) -> int:
-        """Notify a registry of changes from now on. Returns the number that `leave` takes."""
+        """Subscribe a registry to changes, and return an ID to pass to `leave()`."""
         number = self._next()
         self._registries[number] = registry
         registry.problem = self._stopped
@@ -82,7 +91,7 @@ class MemoryStore:
         self._registries.pop(number, None)
 
     def put(self, registration: Registration, owner: object) -> None:
-        """Store a registration, in place of any other with its key. Raises RpcError UNAVAILABLE while stopped."""
+        """Store or replace a registration. Raise `RpcError` with `UNAVAILABLE` if the store is stopped."""
         if not self._is_reachable():
             self._refuse()
         before = self._entries.get(registration.key)
@@ -95,9 +104,9 @@ class MemoryStore:
             self._notify(registration.service)
 
     def renew(self, registration: Registration, owner: object) -> None:
-        """Renew a lease, or register again what was lost.
+        """Renew a lease, or restore the registration if it was lost.
 
-        Does nothing while stopped, or when another owner has taken the key.
+        Does nothing if the store is stopped or another owner has taken the key.
         """
         if not self._is_reachable():
             return
@@ -110,14 +119,14 @@ class MemoryStore:
     def drop(self, registration: Registration, owner: object) -> None:
         """Remove a registration, unless another owner has taken its key.
 
-        Does nothing while stopped: the registration is then removed when its lease ends, after the outage.
+        Does nothing if the store is stopped. In that case, the lease expires after the outage.
         """
         entry = self._entries.get(registration.key)
         if entry is not None and entry.owner is owner and self._is_reachable():
             self._remove(registration.key)
 
     def registrations(self, service: str) -> frozenset[Registration] | None:
-        """All registrations of a service; None while stopped."""
+        """Return all registrations of a service, or `None` if the store is stopped."""
         view = self._view(service)
         return None if view is None else frozenset(view)
 
@@ -125,13 +134,13 @@ class MemoryStore:
         return self._by_service.get(service, {}).values() if self._is_reachable() else None
 
     def services(self) -> frozenset[str]:
-        """All services that have a registration. Raises RpcError UNAVAILABLE while stopped."""
+        """Return the names of all registered services. Raise `RpcError` with `UNAVAILABLE` if the store is stopped."""
         if not self._is_reachable():
             self._refuse()
         return frozenset(self._by_service)
 
     def _is_reachable(self) -> bool:
-        """Whether a request gets through: not while stopped, and not from a simulated host that has lost its power."""
+        """Return whether the store is running and the caller's simulated host, if any, is up."""
         host = getattr(asyncio.get_running_loop(), "host", None)
         return not self._stopped and not getattr(host, "dead", False)
 
@@ -139,7 +148,7 @@ class MemoryStore:
         raise RpcError(Code.UNAVAILABLE, self._stopped or "this host has no power")
 
     def _start_lease(self, key: str) -> None:
-        """Give an entry a whole lease, in place of what is left of the last one."""
+        """Restart an entry's lease."""
         entry = self._entries[key]
         entry.cancel_timer()
         # In an empty context: in a simulation the timer then belongs to no host and survives their crashes.
@@ -162,13 +171,13 @@ class MemoryStore:
 
 @dataclasses.dataclass(slots=True)
 class _Entry:
-    """A registration in the store.
+    """A stored registration.
 
     Attributes:
-        registration: what was registered.
-        owner: made anew by each `MemoryRegistry.register`. A server that has been replaced under its key thus neither
-            renews nor removes the entry of its successor.
-        timer: removes the entry when its lease ends; None during an outage.
+        registration: The registration.
+        owner: A token that is unique to one `MemoryRegistry.register()` call. It prevents a replaced server from
+            renewing or removing its successor's entry.
+        timer: Removes the entry when its lease expires. `None` during an outage.
     """
 
     registration: Registration
@@ -182,11 +191,20 @@ class _Entry:
 
 
 class MemoryRegistry:
-    """A registry in a `MemoryStore`, like one process's connection to it. Without a store it makes its own.
+    """An in-memory registry for tests and single-process applications.
+
+    Each instance acts as one process's connection to a `MemoryStore`. If you do not pass a store, a new one is created.
 
     Attributes:
-        store: the store, which other registries may share.
-        problem: why the store cannot be reached; empty while it can.
+        store: The underlying store, which other registries may share.
+        problem: An error message while the store is stopped, otherwise empty.
+
+    Example:
+        ```python
+        registry = MemoryRegistry()
+        async with registry.register(Registration("shop.Orders", Endpoint.parse("tcp://127.0.0.1:7000"))):
+            print(await registry.services())
+        ```
     """
 
     def __init__(self, store: MemoryStore | None = None) -> None:
@@ -195,12 +213,16 @@ class MemoryRegistry:
         self._hub = SnapshotHub(first=self._publish, last=self._forget)
         self._held: dict[str, tuple[Registration, object]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._context: contextvars.Context | None = None  # tells a simulation which host this belongs to
+        self._context: contextvars.Context | None = None  # identifies the host in a simulation
         self._number = self.store.join(self)
 
     @contextlib.asynccontextmanager
     async def register(self, registration: Registration) -> AsyncIterator[None]:
-        """See `Registry.register`. Raises RpcError UNAVAILABLE at once while the store is stopped."""
+        """Register a service for the duration of an `async with` block.
+
+        Raises:
+            RpcError: `UNAVAILABLE`, immediately, if the store is stopped.
+        """
         if self._hub.closed:
             raise RpcError(Code.FAILED_PRECONDITION, "this registry is closed; make another one")
         self._remember_context()
@@ -219,15 +241,15 @@ class MemoryRegistry:
                 self._stop_timer()
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`."""
+        """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """See `Registry.services`. Raises RpcError UNAVAILABLE."""
+        """Return the names of all registered services. Raise `RpcError` with `UNAVAILABLE` if the store is stopped."""
         return self.store.services()
 
     async def close(self) -> None:
-        """Remove what was registered here, and end the watches. May be called again."""
+        """Remove this client's registrations and stop all watches. Safe to call more than once."""
         self._hub.close()
         self._stop_timer()
         for registration, owner in self._held.values():
@@ -238,16 +260,16 @@ class MemoryRegistry:
     # -------------------------------------------------------------------------------------- for the store
 
     def soon(self, function: Callable[[], None]) -> None:
-        """Call a function in the loop's next iteration; in a simulation, on the host that uses this registry."""
+        """Schedule a function for the next event loop iteration. In a simulation, it runs on this registry's host."""
         asyncio.get_running_loop().call_soon(function, context=self._context)
 
     def renew(self) -> None:
-        """Renew what is registered here, or register it again if it was lost."""
+        """Renew this client's registrations, restoring any that were lost."""
         for registration, owner in self._held.values():
             self.store.renew(registration, owner)
 
     def refresh(self, service: str | None = None) -> None:
-        """Publish the store's registrations of a service, or of all, to the watchers."""
+        """Send watchers the current registrations of one service, or of all watched services."""
         if service is None:
             for watched in self._hub.watched():
                 self._publish(watched)

@@ -1,8 +1,8 @@
-"""Opens a registry by its URL. The module of a kind of registry is imported when its scheme is first used.
+"""Opens registries by URL. Each implementation is imported when its scheme is first used.
 
-Another distribution adds a scheme by an entry point in the group ``rpcfw.registries``: its name is the scheme, its
-object a callable that takes the URL and returns a registry. No entry point can replace a built-in scheme or that of an
-endpoint.
+Other packages can add a scheme with an entry point in the `rpcfw.registries` group. The entry point's name is the
+scheme, and its object is a callable that takes the URL and returns a registry. Entry points cannot override built-in
+registry schemes or endpoint schemes.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from importlib.metadata import EntryPoint, EntryPoints
 
 Opener = Callable[[str], Registry]
-"""Takes the whole URL; raises ValueError that names what is wrong with it."""
+"""A function that creates a registry from a URL, or raises `ValueError` if the URL is invalid."""
 
 GROUP = "rpcfw.registries"
-"""The group of entry points."""
+"""The entry point group for third-party registries."""
 BUILT_IN: Mapping[str, str] = MappingProxyType(
     {
         "dns": "rpcfw.registry.dns:DnsRegistry",
@@ -34,22 +34,27 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
         "zeroconf": "rpcfw.registry.zeroconf:ZeroconfRegistry",
     }
 )
-"""Scheme: module and class, whose ``from_url`` opens it."""
+"""Maps each scheme to the class whose `from_url()` opens it."""
 
 
 def open_registry(
     registry: str | Registry, *, openers: Mapping[str, Opener] = MappingProxyType({})
 ) -> Registry:
-    """Open a registry by its URL. An object is returned as it is.
+    """Create a registry from a URL. If you pass a registry instance, it is returned unchanged.
 
     Args:
-        registry: such as ``zeroconf://``, ``etcd://10.0.0.5:2379``, ``file:///etc/shop/services.toml``.
-        openers: further schemes, each with the function that opens its URLs; they take precedence over all others.
+        registry: A URL such as `zeroconf://`, `etcd://10.0.0.5:2379` or `file:///etc/shop/services.toml`.
+        openers: Additional schemes, mapped to functions that open their URLs. They take precedence over all other
+            schemes.
 
     Raises:
-        ValueError: no registry has this scheme, or the URL is wrong; the message lists the known schemes.
-        ImportError: an optional library is not installed; the message has the command. Or an entry point of another
-            distribution cannot be loaded; the message names it.
+        ValueError: If the scheme is unknown or the URL is invalid.
+        ImportError: If an optional dependency is missing or a third-party entry point cannot be loaded.
+
+    Example:
+        ```python
+        registry = open_registry("static://10.0.0.1:7000,10.0.0.2:7000")
+        ```
     """
     if not isinstance(registry, str):
         return registry
@@ -73,7 +78,7 @@ def open_registry(
 
 
 def is_registry_url(text: object, *, openers: Mapping[str, Opener] = MappingProxyType({})) -> bool:
-    """Whether `open_registry` knows this URL's scheme. False for the URL of an endpoint, and for any other text."""
+    """Return whether `text` is a URL with a scheme that `open_registry()` supports. Endpoint URLs return `False`."""
     if not isinstance(text, str) or "://" not in text:
         return False
     scheme = _scheme(text)
@@ -83,13 +88,13 @@ def is_registry_url(text: object, *, openers: Mapping[str, Opener] = MappingProx
 
 
 def registry_schemes(*, openers: Mapping[str, Opener] = MappingProxyType({})) -> list[str]:
-    """All schemes that `open_registry` knows, sorted."""
+    """Return a sorted list of the schemes that `open_registry()` supports."""
     installed = {entry.name for entry in _entry_points()} - set(SCHEMES)
     return sorted({*openers, *BUILT_IN, *installed})
 
 
 def near_scheme(url: str, schemes: Sequence[str]) -> str:
-    """The known scheme that is closest to a URL's, for "did you mean"; empty when none is close."""
+    """Return the known scheme closest to that of the URL, for a "did you mean" hint, or an empty string."""
     import difflib
 
     return next(iter(difflib.get_close_matches(_scheme(url), schemes, n=1)), "")
@@ -116,7 +121,7 @@ def _installed(scheme: str) -> Opener | None:
 
 
 def _loaded(entry: EntryPoint) -> Opener:
-    """Load an entry point. Its errors name it, so that nobody looks for the bug in rpcfw or in the URL."""
+    """Load an entry point, wrapping its errors so that they identify the responsible package."""
     brought_by = f" of {entry.dist.name}" if entry.dist is not None else ""
     named = f"{entry.name}:// is opened by {entry.value!r}, an entry point{brought_by} in {GROUP}"
     try:
@@ -128,7 +133,7 @@ def _loaded(entry: EntryPoint) -> Opener:
         try:
             return load(url)
         except ValueError:
-            raise  # it is about the URL; see `Opener`
+            raise  # an invalid URL; see `Opener`
         except ImportError as error:
             raise ImportError(f"{named}, which lacks something: {_reason(error)}", name=error.name) from error
         except Exception as error:

@@ -1,4 +1,4 @@
-"""The interface of every registry: servers register their services in it, and clients watch them."""
+"""The `Registry` protocol. Servers register their services in a registry, and clients watch it."""
 
 from __future__ import annotations
 
@@ -10,43 +10,56 @@ from rpcfw.registry.registration import Registration
 
 
 class Registry(Protocol):
-    """Knows which servers offer which services. One object serves one event loop; its first use opens connections.
+    """The protocol for service discovery backends.
 
-    While a registry cannot be reached, watchers keep what they know, and registrations are made again as soon as it
-    can. Only `close` ends a watch or a registration that is in progress.
+    A registry connects on first use and must be used from a single event loop. During an outage, watchers keep their
+    last known registrations, and registrations are restored once the backend recovers. An outage never ends a watch or
+    a registration, but `close()` does.
 
-    A registry that polls may also define ``def resolve_now(self, service: str) -> None``. Clients call it when they
-    lose a server, and every second while a listed server is unavailable or none is listed. It must not block, and has
-    to limit the rate of its own requests.
+    A registry that polls may also define `def resolve_now(self, service: str) -> None`. Clients call it when they lose
+    a server, and once per second while a listed server is unavailable or no server is listed. It must not block, and it
+    must rate-limit its own requests.
+
+    Example:
+        ```python
+        async for registrations in registry.watch("shop.Orders"):
+            print([registration.endpoint for registration in registrations])
+        ```
     """
 
     @property
     def problem(self) -> str:
-        """Why the registry cannot be reached, as a sentence; empty while it can."""
+        """A description of the current error, or an empty string if the registry is reachable."""
         ...
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Register a service while the block runs.
+        """Register a service for the duration of an `async with` block.
 
-        Entering returns once the registry has the registration, or raises RpcError UNAVAILABLE after the registry's own
-        timeout. While the block runs, the lease is renewed, and the registration is made again after an outage. Leaving
-        removes it, and does not raise when the registry cannot be reached: its lease then expires.
+        Entering the block waits until the registration is stored. Inside the block, the lease is renewed and the
+        registration is restored after outages. Exiting removes the registration. If the registry is unreachable at that
+        point, no error is raised and the lease expires instead.
+
+        Raises:
+            RpcError: `UNAVAILABLE` if the registration is not stored within the registry's timeout.
         """
         ...
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """All registrations of a service, as soon as they are known and again after each change.
+        """Yield all registrations of a service, first when they are known and then after each change.
 
-        Each item is a full snapshot, which differs from the one before; several changes may come as one. The iterator
-        does not end, and does not raise while the registry cannot be reached. Close it with ``aclose``, or cancel the
-        task that waits in it.
+        Each item is a complete snapshot that differs from the previous one. Several changes may be combined. The
+        iterator neither ends nor raises during an outage. To stop it, call `aclose()` or cancel the consuming task.
         """
         ...
 
     async def services(self) -> frozenset[str]:
-        """The names of all registered services. Raises RpcError UNAVAILABLE or UNIMPLEMENTED."""
+        """Return the names of all registered services.
+
+        Raises:
+            RpcError: `UNAVAILABLE` if the registry is unreachable, or `UNIMPLEMENTED` if it cannot list services.
+        """
         ...
 
     async def close(self) -> None:
-        """Close the connections and end the watches. May be called again."""
+        """Close all connections and stop all watches. Safe to call more than once."""
         ...

@@ -1,4 +1,4 @@
-"""How a read-only registry answers `register`: with an error that says where to add the server instead."""
+"""The `register()` implementation of read-only registries."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from rpcfw.errors import Code, RpcError
 
 
 class RefusedRegistration(AbstractAsyncContextManager[None]):
-    """A registration that cannot be made. Entering raises RpcError FAILED_PRECONDITION with the message given.
+    """A context manager that raises `RpcError` with `FAILED_PRECONDITION` on entry.
 
     Attributes:
-        message: why, and where to write instead.
+        message: The error message, which explains where to add the server instead.
     """
 
     def __init__(self, message: str) -> None:
@@ -25,4 +25,4 @@ class RefusedRegistration(AbstractAsyncContextManager[None]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Nothing to undo: entering always raises."""
+        """Do nothing, because entering always raises."""

@@ -1,7 +1,7 @@
-"""A registration, which says that one server offers one service, and its form in JSON.
+"""Service registrations and their JSON encoding.
 
-Anybody with access to a registry may write to it, so registrations are validated and bounded here, and never say whom
-to trust. TLS proves who a server is.
+Anyone with access to a registry can write to it, so registrations are validated, limited in size, and cannot carry
+trust settings. Use TLS to verify a server's identity.
 """
 
 from __future__ import annotations
@@ -15,27 +15,34 @@ import msgspec
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 
 MAX_REGISTRATION_BYTES = 4096
-"""The longest registration that is accepted from a registry, as JSON."""
+"""Maximum size of a JSON registration read from a registry."""
 MAX_LABELS = 32
 FORMAT = 1
-"""The format that entries are written in. An entry without a number has format 0."""
+"""The format version of new entries. An entry without a version has format 0."""
 _TLS_LABELS = frozenset({"ca", "cert", "key", "verify_client", "hostname"})
-"""Labels that name files of one host or whom to trust. They are neither written to a registry nor read from one."""
+"""Labels that refer to local files or trust settings. They are never written to or read from a registry."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Registration:
-    """One service at one endpoint. Two are equal when all their fields are, the endpoint's labels and weight included.
+    """A record that a service is available at an endpoint.
+
+    Registrations are equal if all their fields are equal, including the endpoint's labels and weight.
 
     Attributes:
-        service: the service's name.
-        endpoint: where it is, with its weight and labels (zone, tag).
-        version: of the service.
-        instance: identifies this run of the server; it changes with a restart.
-        started_at: when the server started, in seconds since 1970; 0 when not known. It is for display: nothing is
-            decided by it.
-        priority: all calls go to the reachable servers with the lowest number. Only DNS has priorities; other
-            registries drop them.
+        service: The service name.
+        endpoint: The server's endpoint, including its weight and labels such as zone and tag.
+        version: The service version.
+        instance: An ID for the server process, which changes on restart.
+        started_at: The server's start time as a Unix timestamp, or 0 if unknown. It is mainly for display. Only the
+            zeroconf registry uses it, to choose between duplicate registrations.
+        priority: Calls go to the reachable servers with the lowest number. Only DNS supports priorities, and other
+            registries discard them.
+
+    Example:
+        ```python
+        Registration("shop.Orders", Endpoint.parse("tcp://10.0.0.1:7000?zone=eu"), version="2.0")
+        ```
     """
 
     service: str
@@ -47,7 +54,7 @@ class Registration:
 
     @property
     def key(self) -> str:
-        """The key of the entry in a registry: a server has one entry for each service and endpoint."""
+        """The key in the registry, which is unique for each service and endpoint address."""
         return f"{self.service}/{self.endpoint.address}"
 
     def _facts(self) -> tuple[Any, ...]:
@@ -60,7 +67,7 @@ class Registration:
         return hash(self._facts())
 
     def to_json(self) -> bytes:
-        """The form in which registries store it, without labels that name files of this host."""
+        """Serialize the registration for storage, omitting labels that refer to local files or trust settings."""
         import orjson  # imported here, so that programs without a registry do not load it
 
         entry = {
@@ -79,7 +86,7 @@ class Registration:
 
     @classmethod
     def from_json(cls, data: bytes | str) -> Registration:
-        """Parse a stored registration. Raises ValueError that says what is wrong with it."""
+        """Parse a stored registration, or raise `ValueError` if it is invalid."""
         if len(data) > MAX_REGISTRATION_BYTES:
             raise ValueError(f"a registration of {len(data):,} bytes is over {MAX_REGISTRATION_BYTES:,}")
         try:
@@ -109,7 +116,7 @@ class _Wire(msgspec.Struct):
 
 
 def public(endpoint: Endpoint) -> Endpoint:
-    """The endpoint without the labels in `_TLS_LABELS`."""
+    """Return a copy of the endpoint without its TLS labels."""
     if _TLS_LABELS.isdisjoint(endpoint.labels):
         return endpoint
     kept = {name: value for name, value in endpoint.labels.items() if name not in _TLS_LABELS}
@@ -117,9 +124,9 @@ def public(endpoint: Endpoint) -> Endpoint:
 
 
 def from_network(data: bytes | str) -> Registration:
-    """`Registration.from_json` for untrusted data: only accepts endpoints on a network.
+    """Parse an untrusted registration, accepting only network endpoints.
 
-    Raises ValueError for others: an entry must not direct clients to a socket file of their own host.
+    Other endpoints raise `ValueError`, so that an entry cannot direct clients to one of their local socket files.
     """
     registration = Registration.from_json(data)
     if registration.endpoint.scheme not in NETWORK_SCHEMES:

@@ -1,7 +1,7 @@
-"""What registries on a server of their own (etcd, Redis) share: an error, backoff, options of URLs, reading of entries.
+"""Code shared by the etcd and Redis registries: errors, backoff, URL options and entry parsing.
 
-Nothing here does I/O. Anybody with access to the store may have written an entry, so entries are read with
-`from_network`. An invalid one is skipped and logged once.
+This module does no I/O. Entries are untrusted and are parsed with `from_network`. Invalid entries are skipped and
+logged once.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from rpcfw.registry.registration import Registration, from_network
 log = get_logger("rpcfw.registry")
 
 LEASE_S = 10.0
-"""How long a registration remains in a store after its server has died, by default."""
+"""Default time that a registration remains in the store after its server dies."""
 TIMEOUT_S = 5.0
-"""How long a registry may take to answer, by default."""
+"""Default timeout for registry requests."""
 LONGEST_PAUSE_S = 2.0
 _FIRST_PAUSE_S = 0.05
 _MAX_LOGGED = 1000
@@ -30,32 +30,32 @@ _UNSPECIFIED = frozenset({"0.0.0.0", "::"})
 
 
 class StoreUnavailable(Exception):
-    """The store cannot be reached, or fails to do what it is asked. The message says which store and why."""
+    """Raised when the store is unreachable or a request to it fails."""
 
 
 class Backoff:
-    """The pause before the next attempt: it doubles from 50 ms to 2 s, and a random part of up to half is taken off."""
+    """Exponential backoff from 50 ms to 2 s, with each delay randomly reduced by up to half."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._next_s = _FIRST_PAUSE_S
 
     def next_s(self) -> float:
-        """The pause before the next attempt, in seconds."""
+        """Return the delay before the next attempt, in seconds."""
         pause_s = self._next_s * self._rng.uniform(0.5, 1.0)
         self._next_s = min(self._next_s * 2, LONGEST_PAUSE_S)
         return pause_s
 
     def reset(self) -> None:
-        """An attempt has succeeded: start again with the shortest pause."""
+        """Reset the delay to its initial value after a successful attempt."""
         self._next_s = _FIRST_PAUSE_S
 
 
 class Problems:
-    """Combines the problems that several tasks report into one: that of the first task which has any.
+    """Tracks the current errors of several tasks and exposes the first one.
 
     Args:
-        tell: called with the combined problem whenever it changes; with an empty text when there is none.
+        tell: Called whenever the first error changes, with an empty string if there are no errors left.
     """
 
     def __init__(self, tell: Callable[[str], None]) -> None:
@@ -63,7 +63,7 @@ class Problems:
         self._reported: dict[str, str] = {}
 
     def report(self, task: str, problem: str) -> None:
-        """Set the problem of a task; an empty text when it has none or has ended."""
+        """Set a task's error message. Pass an empty string if the task has recovered or finished."""
         before = self.first
         if problem:
             if task not in self._reported:
@@ -76,7 +76,7 @@ class Problems:
 
     @property
     def first(self) -> str:
-        """The combined problem; empty when there is none."""
+        """The first current error message, or an empty string."""
         return next(iter(self._reported.values()), "")
 
 
@@ -88,7 +88,7 @@ class EntryReader:
         self._logged: set[str] = set()
 
     def read(self, service: str, key: str, value: bytes) -> Registration | None:
-        """The registration stored under a key; None when the entry is invalid or belongs to another service or key."""
+        """Parse a stored entry. Return `None` if it is invalid or does not match the service and key."""
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
@@ -111,7 +111,7 @@ class EntryReader:
 
 
 def bytes_of(registration: Registration) -> bytes:
-    """A registration in its stored form. Raises ValueError, with the fix, for one that readers would reject."""
+    """Serialize a registration, or raise `ValueError` if readers would reject it."""
     host = registration.endpoint.host
     if host in _UNSPECIFIED:
         raise ValueError(
@@ -124,7 +124,7 @@ def bytes_of(registration: Registration) -> bytes:
 
 
 async def end_all(tasks: Iterable[asyncio.Task[None]]) -> None:
-    """Cancel tasks and wait for their end. Cancels again after 1 s, as a library may swallow the cancellation."""
+    """Cancel tasks and wait for them. Cancellation is repeated every second, since a library may swallow it."""
     left = {task for task in tasks if not task.done()}
     while left:
         for task in left:
@@ -133,7 +133,7 @@ async def end_all(tasks: Iterable[asyncio.Task[None]]) -> None:
 
 
 def split_url(url: str) -> SplitResult:
-    """As `urlsplit`, but also for several hosts: newer Pythons refuse them where one is an IPv6 address."""
+    """Split a URL like `urlsplit`, but allow host lists with IPv6 addresses, which newer Python versions reject."""
     head, slashes, rest = url.partition("://")
     hosts = re.match("[^/?#]*", rest)
     assert hosts is not None
@@ -141,7 +141,7 @@ def split_url(url: str) -> SplitResult:
 
 
 def split_options(url: str, scheme: str, allowed: frozenset[str]) -> tuple[SplitResult, dict[str, str]]:
-    """Split a registry's URL into its parts and the options in its query. Raises ValueError that says what is wrong."""
+    """Split a registry URL into its components and query options, or raise `ValueError` if it is invalid."""
     parts = split_url(url)
     if parts.scheme != scheme:
         raise ValueError(f"{without_password(url)!r} does not begin with {scheme}://")
@@ -155,7 +155,7 @@ def split_options(url: str, scheme: str, allowed: frozenset[str]) -> tuple[Split
 
 
 def seconds(url: str, name: str, text: str) -> float:
-    """Parse an option of a URL as a duration in seconds. Raises ValueError unless it is over 0 and at most a day."""
+    """Parse a URL option as seconds, or raise `ValueError` unless it is positive and at most one day."""
     try:
         value = float(text)
     except ValueError:

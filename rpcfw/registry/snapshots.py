@@ -1,11 +1,11 @@
-"""Hands out the last known registrations of each service to its watchers, as full snapshots.
+"""Distributes each service's registrations to its watchers as complete snapshots.
 
-Every kind of registry uses a `SnapshotHub`. The hub does no I/O and does not know where registrations come from. The
-registry calls ``publish(service, registrations)`` with the full set each time it has read it, and returns
-``hub.watch(service)`` from its own `watch`. The hub conflates for slow watchers, repeats nothing, bounds what it keeps,
-and ends all watches with ``close()``. A registry that reads only the services which are watched is told by
-``first(service)`` and ``last(service)``, both plain functions called on the loop: the usual first starts a task, the
-usual last cancels it and calls ``forget(service)``.
+Every registry uses a `SnapshotHub`, which does no I/O. The registry calls `publish()` with the full set after each
+read, and delegates its own `watch()` to the hub. The hub combines updates for slow watchers, drops duplicates and
+limits the snapshot size.
+
+A registry that only reads watched services passes the sync callbacks `first` and `last`, which run on the event loop.
+Typically, `first` starts a task, and `last` cancels it and calls `forget()`.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from rpcfw.registry.registration import Registration
 log = get_logger("rpcfw.registry")
 
 MAX_REGISTRATIONS = 4096
-"""The largest number of registrations kept for one service, by default."""
+"""Default maximum number of registrations per service."""
 
 
 class SnapshotHub:
-    """The last known registrations of each service, and their watchers. One object serves one event loop.
+    """Holds the latest registrations of each service and notifies watchers. Use it from a single event loop.
 
     Args:
-        first: called with a service when its first watcher begins.
-        last: called with a service when its last watcher has ended: it was closed or cancelled, or the hub was closed.
-        limit: the largest number of registrations kept for a service. When there are more, a warning is logged and
-            those whose keys sort first are kept, so that all clients keep the same ones.
+        first: Called with the service name when its first watcher starts.
+        last: Called with the service name when its last watcher is closed or cancelled, or when the hub is closed.
+        limit: The maximum number of registrations per service. Beyond it, a warning is logged and the first ones in key
+            order are kept, so that all clients agree.
     """
 
     def __init__(
@@ -54,9 +54,9 @@ class SnapshotHub:
     # ------------------------------------------------------------------------------------ for the registry
 
     def publish(self, service: str, registrations: Iterable[Registration]) -> None:
-        """Set the registrations of a service: all of them, not only new ones. An empty set is valid.
+        """Replace the complete set of registrations for a service. The set may be empty.
 
-        Watchers are only woken by a change. After `close` this does nothing.
+        Watchers are only woken if the set has changed. Does nothing after `close()`.
         """
         if self.closed:
             return
@@ -74,17 +74,17 @@ class SnapshotHub:
             self._notifier.notify(service)
 
     def known(self, service: str) -> frozenset[Registration] | None:
-        """What was published last for a service; None when nothing was, which is not the same as an empty set."""
+        """Return the latest snapshot of a service, which may be empty, or `None` if none has been published."""
         if service in self._views:
             self._known[service] = self._bounded(service, frozenset(self._views.pop(service)))
         return self._known.get(service)
 
     def services(self) -> frozenset[str]:
-        """The services that have a registration."""
+        """Return the names of all services that have registrations."""
         return frozenset(filter(self.known, [*self._known, *self._views]))
 
     def watched(self) -> tuple[str, ...]:
-        """The services that are being watched, in the order in which their watches began."""
+        """Return the names of the watched services, in the order in which their watches started."""
         return tuple(self._watchers)
 
     def is_watched(self, service: str) -> bool:
@@ -92,13 +92,13 @@ class SnapshotHub:
         return service in self._watchers
 
     def forget(self, service: str) -> None:
-        """Drop what is known of a service. Its next watcher waits for the next `publish`."""
+        """Discard a service's snapshot. Its next watcher waits for the next `publish()`."""
         self._known.pop(service, None)
         self._views.pop(service, None)
         self._too_many.discard(service)
 
     def close(self) -> None:
-        """End all watches. Later ones end at once. May be called again."""
+        """End all current and future watches. Safe to call more than once."""
         self.closed = True
         self._notifier.notify_all()
         self._known.clear()
@@ -107,7 +107,7 @@ class SnapshotHub:
     # ------------------------------------------------------------------------------------ for the watchers
 
     async def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`: gives what is known at once, then each different snapshot."""
+        """Yield the current snapshot as soon as there is one, and then each changed snapshot."""
         if self.closed:
             return
         self._watchers[service] = self._watchers.get(service, 0) + 1

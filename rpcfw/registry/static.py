@@ -15,14 +15,20 @@ from rpcfw.registry.snapshots import SnapshotHub
 
 
 class StaticRegistry:
-    """Always gives the endpoints it was made with.
+    """A read-only registry with a fixed list of endpoints.
 
     Args:
-        endpoints: URLs of servers that offer every service; or a mapping from a service's name to such a list, where
-            ``"*"`` stands for services not named. Weight and labels are in the URLs.
+        endpoints: A list of URLs for servers that provide every service, or a mapping from service names to such lists.
+            The key `"*"` matches all other services. Put weights and labels in the URLs.
 
     Attributes:
-        problem: always empty.
+        problem: Always an empty string.
+
+    Example:
+        ```python
+        registry = StaticRegistry({"shop.Orders": ["tcp://10.0.0.1:7000"], "*": ["tcp://10.0.0.2:7000"]})
+        rpcfw.connect(registry)
+        ```
     """
 
     def __init__(
@@ -35,9 +41,12 @@ class StaticRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> StaticRegistry:
-        """Read ``static://10.0.0.1:7000,10.0.0.2:7000?scheme=tls&zone=a``. The query applies to each endpoint.
+        """Create a registry from a URL like `static://10.0.0.1:7000,10.0.0.2:7000?scheme=tls&zone=a`.
 
-        Raises ValueError that names the URL and the fix.
+        The query parameters apply to every endpoint.
+
+        Raises:
+            ValueError: If the URL is invalid.
         """
         addresses, _, query = url.removeprefix("static://").partition("?")
         if not addresses or "/" in addresses:
@@ -51,22 +60,26 @@ class StaticRegistry:
         return cls([f"{scheme}://{address.strip()}?{kept}" for address in addresses.split(",")])
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Refuse: entering raises RpcError FAILED_PRECONDITION."""
+        """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
         return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered: this list is fixed. Add the URL where the list "
             "is made, or use a registry that servers can register at, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """Gives the registrations of a service once, then waits until the registry is closed."""
+        """Yield a service's registrations once, then wait until the registry is closed."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """The listed services. Raises RpcError UNIMPLEMENTED when endpoints are listed for services of any name."""
+        """Return the names of the listed services.
+
+        Raises:
+            RpcError: `UNIMPLEMENTED` if the endpoints are a plain list or include a `"*"` entry.
+        """
         return named(self._listing)
 
     async def close(self) -> None:
-        """End the watches. May be called again."""
+        """Stop all watches. Safe to call more than once."""
         self._hub.close()
 
     def _last_watcher(self, service: str) -> None:
@@ -77,7 +90,7 @@ class StaticRegistry:
 
 
 def named(listing: Listing) -> frozenset[str]:
-    """The services of a listing. Raises RpcError UNIMPLEMENTED when it has endpoints for services it does not name."""
+    """Return the service names in a listing, or raise `RpcError` with `UNIMPLEMENTED` if it has a wildcard entry."""
     if not listing.names_all:
         raise RpcError(
             Code.UNIMPLEMENTED, "the endpoints are listed for services of any name; ask a server for its own"

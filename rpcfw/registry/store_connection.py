@@ -1,6 +1,6 @@
-"""The connection to a registry's server: its address and TLS settings from a URL, and error messages with their fix.
+"""Parses a registry server's address and TLS settings, and describes connection errors.
 
-The only I/O here is reading certificate files.
+The only I/O in this module is reading certificate files.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _OTHER_NAME = frozenset({62, 64})
 
 
 def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
-    """A TLS context with the files that ``ca``, ``cert`` and ``key`` name. Raises ValueError for an unusable file."""
+    """Create an SSL context from the `ca`, `cert` and `key` options, or raise `ValueError` if a file is unusable."""
     ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
     if key and not cert:
         raise ValueError(f"{without_password(url)!r}: key belongs to a certificate: name it with cert=FILE")
@@ -50,7 +50,7 @@ def check_tls_files(url: str, options: Mapping[str, str]) -> None:
 
 @contextlib.contextmanager
 def _naming_files(url: str, files: str) -> Iterator[None]:
-    """Add the names of the files to an error of ssl, which does not have them."""
+    """Add the file names to an `ssl` error, which does not include them."""
     try:
         yield
     except OSError as error:
@@ -60,7 +60,7 @@ def _naming_files(url: str, files: str) -> Iterator[None]:
 
 
 def system_error(error: BaseException | None) -> OSError | None:
-    """The operating system's error behind a library's exception; None when there is none."""
+    """Return the `OSError` that caused a library's exception, or `None`."""
     while error is not None and not (isinstance(error, OSError) and error.errno):
         error = error.__cause__ or error.__context__
     while error is not None and isinstance(error.__cause__, OSError):
@@ -69,9 +69,9 @@ def system_error(error: BaseException | None) -> OSError | None:
 
 
 def connection_problem(error: OSError, check: str) -> str:
-    """Describe an error of the system, the resolver or OpenSSL, with what to check: `check`, or a hint about TLS.
+    """Describe a socket, resolver or OpenSSL error, followed by a TLS hint or by `check`.
 
-    The error numbers overlap: OpenSSL's 1 is not EPERM.
+    OpenSSL errors are handled separately because their numbers overlap with errno values.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         fix = (

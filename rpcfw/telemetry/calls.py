@@ -1,7 +1,7 @@
-"""Counts calls by method and outcome. For each call it only adds a few numbers.
+"""Counts calls by method and outcome, at the cost of a few additions per call.
 
-`Measurement` objects are made of the counts when metrics are read. Names, units and labels follow the OpenTelemetry
-conventions for RPC; additional names begin with ``rpcfw``.
+`Measurement` objects are only created when the metrics are read. Names, units and labels follow the OpenTelemetry RPC
+conventions. Additional metrics have the prefix `rpcfw`.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from rpcfw.telemetry.outcomes import OK, OTHER, SYSTEM, declared_name, error_typ
 from rpcfw.telemetry.targets import service_of
 
 MAX_METHODS = 10_000
-"""A safety limit, as a program only calls declared methods. Further methods count as `OTHER`."""
+"""Safety limit on the number of methods tracked. Additional methods are counted as `OTHER`."""
 
-_TRAFFIC = (  # bytes only at servers: measuring each message would slow clients down
+_TRAFFIC = (  # bytes are only counted on servers, to keep clients fast
     ("request", "By", "Bytes of encoded arguments, streams included."),
     ("reply", "By", "Bytes of encoded results, streams included."),
     ("items_sent", "", "Items of streams that this side sent."),
@@ -29,13 +29,13 @@ _TRAFFIC = (  # bytes only at servers: measuring each message would slow clients
 
 
 class MethodCounts(CallCounter):
-    """The counts of one method.
+    """The call counters of one method.
 
     Attributes:
-        successes: durations of successful calls, except those counted by `CallCounter.quick`.
-        failures: durations of failed calls, by code and declared error.
-        refused: number of requests that reached no handler, by code.
-        streaming: calls with streams in progress, whose items are counted already.
+        successes: The durations of successful calls, except those counted by `CallCounter.quick`.
+        failures: The durations of failed calls, by code and declared error.
+        refused: The number of requests rejected before reaching a handler, by code.
+        streaming: The streaming calls in progress. Their items are included in the totals.
     """
 
     __slots__ = (
@@ -61,9 +61,9 @@ class MethodCounts(CallCounter):
         self._moving = threading.Lock()
 
     def end_stream(self, seen: ObservedCall) -> None:
-        """Add the final counts of a call with streams."""
+        """Add the final counts of a streaming call."""
         assert self.streaming is not None
-        with self._moving:  # so that a thread which reads the counters never sees them fall
+        with self._moving:  # readers in other threads must never see a counter decrease
             self._add(seen)
             self.streaming.discard(seen)
 
@@ -74,29 +74,29 @@ class MethodCounts(CallCounter):
         self.items_received += seen.items_received
 
     def outcome(self, code: Code, declared: str = "") -> Distribution:
-        """The durations of failed calls with this code and error."""
+        """Return the duration histogram for failed calls with the given code and declared error."""
         known = self.failures.get((code, declared))
         if known is None:
             known = self.failures.setdefault((code, declared), Distribution(self.successes.bounds))
         return known
 
     def refuse(self, code: Code) -> None:
-        """Count a request that reached no handler."""
+        """Count a request that was rejected before reaching a handler."""
         self.refused[code] = self.refused.get(code, 0) + 1
 
     def succeeded(self, took_s: float) -> None:
-        """A plain call has succeeded."""
+        """Record a successful unary call."""
         self.successes.add(took_s)
 
     def all_successes(self) -> Distribution:
-        """The durations of all successful calls."""
+        """Return the duration histogram for all successful calls."""
         found = Distribution(self.successes.bounds)
         found.buckets = [self.successes.buckets[0] + self.quick, *self.successes.buckets[1:]]
         found.total = self.successes.total + self.quick_s
         return found
 
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
-        """A plain call has failed."""
+        """Record a failed unary call."""
         self.outcome(code, declared_name(self.method, error)).add(took_s)
         if refused:
             self.refuse(code)
@@ -108,7 +108,7 @@ class MethodCounts(CallCounter):
         return max(0, self.begun - self.quick - self.successes.count - ended)
 
     def traffic(self) -> tuple[int, int, int, int]:
-        """Bytes of requests and replies, and items sent and received, including streams in progress."""
+        """Return request bytes, reply bytes, items sent and items received, including streams in progress."""
         with self._moving:
             seen = (self, *(self.streaming or ()))
             return (
@@ -120,13 +120,13 @@ class MethodCounts(CallCounter):
 
 
 class CallMetrics(Observer):
-    """Counts the calls of one server, or of all clients that call the same server.
+    """An observer that counts the calls of one server, or of all clients of the same server.
 
     Args:
-        side: whether it observes a server or clients.
-        target: the address and port of the server, as attributes; None for clients with several servers, whose calls
-            are labelled with the name of the service.
-        on_first: called at the first call of each method.
+        side: Whether to observe a server or clients.
+        target: The server's address and port attributes. Use `None` for clients with several servers, whose calls are
+            labelled with the service name.
+        on_first: Called on the first call to each method.
     """
 
     def __init__(
@@ -143,12 +143,12 @@ class CallMetrics(Observer):
         self.methods: dict[str, MethodCounts] = {}
 
     def counter(self, method: MethodSpec) -> CallCounter | None:
-        """The counter for a method's calls; None if they have streams."""
+        """Return the counter for a unary method, or `None` for a streaming method."""
         counts = self._of(method.path, method)
         return counts if counts.streaming is None else None
 
     def begin(self, seen: ObservedCall) -> Any:
-        """A call has begun."""
+        """Record the start of a call."""
         counts = self._of(seen.call.method.path, seen.call.method)
         counts.begun += 1
         if counts.streaming is not None:
@@ -156,7 +156,7 @@ class CallMetrics(Observer):
         return counts
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """A call has ended."""
+        """Record the end of a call."""
         counts: MethodCounts = token
         took_s = seen.ended_at - seen.began_at
         if seen.code is not None:
@@ -171,7 +171,7 @@ class CallMetrics(Observer):
             counts.end_stream(seen)
 
     def refuse(self, refused: RefusedRequest) -> None:
-        """A server has refused a request before it became a call."""
+        """Count a request that the server rejected before dispatching it."""
         counts = self._of(refused.path if refused.known else OTHER)
         counts.begun += 1
         counts.outcome(refused.code).add(0.0)
@@ -191,7 +191,7 @@ class CallMetrics(Observer):
         return counts
 
     def measure(self) -> Iterator[Measurement]:
-        """The current counts. Any thread may call it."""
+        """Yield the current metrics. This method is thread-safe."""
         side = self.side.value
         methods = [(self._about(path), counts) for path, counts in list(self.methods.items())]
         own = ["rpc.system.name", "rpc.method"]

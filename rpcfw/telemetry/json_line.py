@@ -13,7 +13,7 @@ _NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
 
 
 def json_line(fields: dict[str, Any]) -> str:
-    """Return the fields as JSON. Values that JSON cannot represent are written as text."""
+    """Return the fields as JSON. Values that JSON cannot represent are converted to strings."""
     line = orjson.dumps(_convert(fields, ())).decode()
     # The log's stream may have any encoding, and some readers split lines at U+0085 or U+2028.
     return _NOT_PRINTABLE_ASCII.sub(_escape, line)
@@ -24,7 +24,7 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def _convert(value: Any, parents: tuple[int, ...]) -> Any:
-    """Return a value that orjson accepts. `parents` has the IDs of the containers that the value is in."""
+    """Convert a value to one that orjson accepts. `parents` holds the IDs of the enclosing containers."""
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, float):

@@ -1,6 +1,6 @@
-"""Metrics as plain values, independent of the systems that read them: Prometheus and OpenTelemetry.
+"""A representation of metrics that is shared by the Prometheus and OpenTelemetry exporters.
 
-Names and units are those of OpenTelemetry, such as ``rpc.server.call.duration`` in ``s``. Exporters convert them.
+Names and units follow OpenTelemetry, for example `rpc.server.call.duration` in `s`. Exporters convert them as needed.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from rpcfw._core.checks.arguments import check_number
 
 DURATIONS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
-"""The histogram bounds that the conventions recommend for the duration of calls."""
+"""The histogram bounds that OpenTelemetry recommends for call durations."""
 
 
 def check_buckets(buckets_s: Iterable[float]) -> tuple[float, ...]:
-    """Return the finite bounds of a histogram. Raises ValueError unless they are positive and increasing."""
+    """Return the finite bounds of a histogram, or raise `ValueError` if they are not positive and increasing."""
     if isinstance(buckets_s, str) or not isinstance(buckets_s, Iterable):
         raise TypeError(f"buckets_s={buckets_s!r} must be a sequence of seconds, such as [0.001, 0.1, 10]")
     bounds = list(buckets_s)
@@ -36,19 +36,19 @@ class MetricKind(enum.Enum):
     """The kind of a metric."""
 
     COUNTER = "counter"
-    """A total that only grows."""
+    """A total that only increases."""
     GAUGE = "gauge"
     """A current value."""
     HISTOGRAM = "histogram"
 
 
 class Distribution:
-    """A histogram: counts the values between its bounds.
+    """A histogram with fixed bucket bounds.
 
     Attributes:
-        bounds: upper bounds, inclusive. Larger values have one more bucket.
-        buckets: the number of values in each bucket; one more than there are bounds.
-        total: the sum of all values.
+        bounds: The inclusive upper bounds of the buckets.
+        buckets: The number of values in each bucket. The extra last bucket counts values above all bounds.
+        total: The sum of all values.
     """
 
     __slots__ = ("bounds", "buckets", "total")
@@ -76,7 +76,7 @@ class Distribution:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Point:
-    """One value with its attributes, whose names are OpenTelemetry's."""
+    """A metric value and its OpenTelemetry attributes."""
 
     attributes: Mapping[str, str | int]
     value: float | Distribution
@@ -84,15 +84,15 @@ class Point:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Measurement:
-    """All values of one metric.
+    """A metric and all of its values.
 
     Attributes:
-        name: the name, with dots.
-        kind: counter, gauge or histogram.
-        unit: in UCUM notation: ``s``, ``By``, ``{call}``; empty for none.
-        description: one sentence.
-        labels: the names of all attributes that the points may have.
-        points: the values.
+        name: The dotted metric name.
+        kind: Counter, gauge or histogram.
+        unit: The unit in UCUM notation, such as `s`, `By` or `{call}`. May be empty.
+        description: A one-sentence description.
+        labels: The names of all attributes that the points may have.
+        points: The values.
     """
 
     name: str

@@ -1,6 +1,6 @@
-"""Exports the metrics to OpenTelemetry, as a `MetricProducer` that a reader of its SDK polls.
+"""Exports metrics to OpenTelemetry through a `MetricProducer`, which an SDK reader polls.
 
-Instruments of the API would cost several microseconds per call; this way the SDK reads finished counts.
+This avoids OpenTelemetry's instruments, which would cost several microseconds per call.
 """
 
 # An optional extra may be missing:
@@ -31,17 +31,20 @@ from rpcfw.telemetry.store import MetricStore
 
 
 class OpenTelemetryMetrics(Observer, MetricProducer):
-    """Counts the calls of servers and clients, for a reader of OpenTelemetry's SDK.
+    """An observer that collects client and server metrics for the OpenTelemetry SDK.
 
+    Args:
+        buckets_s: The upper bounds of the call duration histograms, in seconds. Defaults to the OpenTelemetry
+            recommendation, from 5 ms to 10 s.
+
+    Example:
+        ```python
         metrics = OpenTelemetryMetrics()
         reader = PeriodicExportingMetricReader(OTLPMetricExporter(), metric_producers=[metrics])
         set_meter_provider(MeterProvider([reader]))
         async with rpcfw.serve(Shop(), observers=[metrics]):
             ...
-
-    Args:
-        buckets_s: upper bounds of the histograms of call durations. The default is OpenTelemetry's recommendation,
-            5 ms to 10 s.
+        ```
     """
 
     def __init__(self, *, buckets_s: Iterable[float] | None = None) -> None:
@@ -51,11 +54,11 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
         self._started_at = time.time_ns()
 
     def attach(self, owner: Any) -> Observer:
-        """The observer for a server or a client."""
+        """Return the observer for a server or client."""
         return self._store.attach(owner)
 
     def produce(self, timeout_millis: float = 10_000) -> Iterable[ScopeMetrics]:
-        """All metrics, as the reader wants them."""
+        """Return all current metrics. Called by the SDK's metric reader."""
         now = time.time_ns()
         metrics = [self._metric(measurement, now) for measurement in self._store.measure()]
         return [ScopeMetrics(InstrumentationScope("rpcfw", schema_url=SCHEMA_URL), metrics, SCHEMA_URL)]

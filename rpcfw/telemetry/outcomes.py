@@ -1,4 +1,4 @@
-"""Names the outcome of a call, its status and type of error, by OpenTelemetry's conventions for RPC."""
+"""Maps call outcomes to status and error type attributes, following the OpenTelemetry RPC conventions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SCHEMA_URL = "https://opentelemetry.io/schemas/1.45.0"
 SYSTEM = "rpcfw"
 """The value of ``rpc.system.name``."""
 OTHER = "_OTHER"
-"""Stands for all methods that a server does not have, since callers may send any number of names."""
+"""The label for all unknown methods. Callers can send arbitrary names, which would cause unbounded cardinality."""
 OK = "OK"
 
 FAULTS = frozenset(
@@ -24,18 +24,18 @@ FAULTS = frozenset(
         Code.DATA_LOSS,
     }
 )
-"""Codes that are errors of the server. For other codes, only the client counts the call as an error."""
+"""Error codes that count as server errors. Other codes count as errors only on the client."""
 
 
 def declared_name(method: MethodSpec | None, error: BaseException | None) -> str:
-    """The class name of an error that the interface declares; empty for other errors."""
+    """Return the class name of a declared error, or an empty string for any other error."""
     if error is None or method is None or isinstance(error, RpcError):
         return ""
     return next((declared.__name__ for declared in method.raises if isinstance(error, declared)), "")
 
 
 def error_type(code: Code, side: Side, declared: str = "") -> str:
-    """The value of ``error.type``; empty when the outcome is no error on this side."""
+    """Return the value of `error.type`, or an empty string if the outcome is not an error on this side."""
     if side is Side.SERVER and (declared or code not in FAULTS):
         return ""
     return declared or code.name

@@ -1,4 +1,4 @@
-"""Metrics of servers and clients themselves: running handlers and limits, nodes, breakers, cluster events."""
+"""Metrics for server and client state: running handlers, limits, nodes, circuit breakers and cluster events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rpcfw.telemetry.measurement import Measurement, MetricKind, Point
 
 
 class Owners:
-    """The servers and clients of one process. They are weakly referenced."""
+    """Weak references to the servers and clients in this process."""
 
     def __init__(self) -> None:
         self._servers: weakref.WeakSet[Server] = weakref.WeakSet()
@@ -23,7 +23,7 @@ class Owners:
         self._past: Counter[EventKind] = Counter()
 
     def add(self, owner: Server | Client) -> None:
-        """Include a server or client."""
+        """Start tracking a server or client."""
         if isinstance(owner, Server):
             self._servers.add(owner)
         else:
@@ -31,7 +31,7 @@ class Owners:
             self._clients.append((weakref.ref(owner), owner.event_counts))
 
     def measure(self) -> Iterator[Measurement]:
-        """The current metrics."""
+        """Yield the current metrics."""
         servers = list(self._servers)
         if servers:
             yield from _of_servers(servers)
@@ -41,7 +41,7 @@ class Owners:
             yield from self._of_clients(clients)
 
     def _settle(self) -> None:
-        """Keep the events of clients that are gone, as a counter must not fall."""
+        """Preserve the event counts of garbage-collected clients, because counters must not decrease."""
         for known, counts in self._clients:
             if known() is None:
                 _add(self._past, counts)

@@ -20,27 +20,31 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 SCRAPE_S = 15.0
-"""The longest time for one request. Prometheus gives up after 10 seconds."""
+"""Timeout for one request. Prometheus's default scrape timeout is 10 seconds."""
 
 Gather = Callable[[], Awaitable[Iterable[Metric]]]
 """A function that collects the metrics of a page."""
 
 
 class MetricsPage:
-    """Serves all metrics of a registry of prometheus_client, including the program's own. Use it as ``async with``.
+    """An HTTP server that exposes a `prometheus_client` registry at `/metrics`.
 
-        async with MetricsPage("127.0.0.1:9100"):
-            ...
-
-    It has no login: anybody who can connect can read it, so be careful with addresses other than loopback.
+    All metrics in the registry are served, including your own. There is no authentication, so take care when listening
+    on an address other than loopback.
 
     Args:
-        listen: host and port; port 0 asks for a free one.
-        registry: has the metrics; or a function that collects them.
+        listen: The host and port to listen on. Use port 0 to pick a free port.
+        registry: The registry to serve, or an async function that returns the metrics.
 
     Raises:
-        ValueError: `listen` is not a host and a port.
-        ImportError: aiohttp is not installed.
+        ValueError: If `listen` is not a valid host and port.
+        ImportError: If aiohttp is not installed.
+
+    Example:
+        ```python
+        async with MetricsPage("127.0.0.1:9100"):
+            await server.wait_closed()
+        ```
     """
 
     def __init__(
@@ -51,7 +55,7 @@ class MetricsPage:
 
     @property
     def address(self) -> str:
-        """Host and port, the actual one once it listens: ``127.0.0.1:9100``."""
+        """The listening address as `host:port`. Once the server has started, this includes the actual port."""
         return self._pages.address
 
     async def __aenter__(self) -> Self:
@@ -67,7 +71,7 @@ class MetricsPage:
         from aiohttp import web
 
         registry = self._registry
-        # Collected on the loop, where nothing changes meanwhile. Encoding takes longer and runs in a thread.
+        # Collect on the event loop for a consistent snapshot. Encoding is slower, so it runs in a thread.
         found = list(await registry() if callable(registry) else registry.collect())
         wanted = frozenset(request.query.getall("name[]", ()))
         if wanted:
@@ -80,7 +84,7 @@ class MetricsPage:
 
 
 def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
-    """The part of a metric that has one of these names; None if there is none."""
+    """Return the metric with only the samples that match `names`, or `None` if none match."""
     samples = [sample for sample in metric.samples if metric.name in names or sample.name in names]
     if not samples:
         return None
@@ -90,11 +94,11 @@ def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
 
 
 class _Found(Collector):
-    """Metrics that have been collected already."""
+    """A collector for metrics that have already been collected."""
 
     def __init__(self, metrics: Sequence[Metric]) -> None:
         self._metrics = metrics
 
     def collect(self) -> Iterable[Metric]:
-        """The metrics."""
+        """Return the metrics."""
         return self._metrics

@@ -28,19 +28,22 @@ _UNITS = {"s": "seconds", "By": "bytes", "": ""}
 
 
 class PrometheusMetrics(Observer):
-    """Counts the calls of servers and clients for Prometheus.
+    """An observer that collects client and server metrics for Prometheus.
 
+    Instances that use the same registry share their counters. Process metrics are also added to the registry: CPU time,
+    memory, file descriptors, event loop lag and garbage collection pauses.
+
+    Args:
+        registry: The `prometheus_client` registry. Defaults to the global registry.
+        buckets_s: The upper bounds of the call duration histograms, in seconds. They apply to all instances with this
+            registry. Defaults to the OpenTelemetry recommendation, from 5 ms to 10 s.
+
+    Example:
+        ```python
         metrics = PrometheusMetrics()
         async with rpcfw.serve(Shop(), observers=[metrics]) as server, MetricsPage("127.0.0.1:9100"):
             await server.wait_closed()
-
-    Several objects with the same registry share their counts. The registry also has metrics of the process: processor
-    time, memory, descriptors, the lag of its event loops and the pauses of its garbage collector.
-
-    Args:
-        registry: the registry of prometheus_client; by default its global one.
-        buckets_s: upper bounds of the histograms of call durations, for all objects with this registry. The default
-            is OpenTelemetry's recommendation, 5 ms to 10 s.
+        ```
     """
 
     def __init__(
@@ -52,7 +55,7 @@ class PrometheusMetrics(Observer):
             self._store.set_buckets(buckets_s)
 
     def attach(self, owner: Any) -> Observer:
-        """The observer for a server or a client."""
+        """Return the observer for a server or client."""
         return self._store.attach(owner)
 
 
@@ -72,7 +75,9 @@ def _store_of(registry: CollectorRegistry) -> MetricStore:
 def _add_process_metrics(registry: CollectorRegistry) -> None:
     """Register prometheus_client's default collectors, except those whose metrics the registry has already."""
     names: set[str] = set()
-    with contextlib.suppress(Exception):  # one of the program's collectors may not work until it has started
+    with contextlib.suppress(
+        Exception
+    ):  # a user-defined collector may fail until the application has started
         names.update(metric.name for metric in registry.collect())
     for collector in (PROCESS_COLLECTOR, PLATFORM_COLLECTOR, GC_COLLECTOR):
         if names.isdisjoint(metric.name for metric in collector.collect()):
@@ -86,11 +91,11 @@ class _Exported(Collector):
         self._store = store
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing, so that registering does not collect metrics."""
+        """Return no metrics, so that registering the collector does not trigger a collection."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """All metrics."""
+        """Yield all metrics."""
         for measurement in self._store.measure():
             yield family_of(measurement)
 
@@ -119,11 +124,11 @@ _FAMILIES = {
 
 
 def name_of(name: str) -> str:
-    """Convert a name of OpenTelemetry to Prometheus's form."""
+    """Convert an OpenTelemetry name to a Prometheus name."""
     return name.replace(".", "_")
 
 
 def _buckets(value: Distribution) -> list[tuple[str, float]]:
-    """The cumulative counts by upper bound, from one copy, as other threads may add values."""
+    """Return cumulative counts by upper bound. The buckets are copied first, since other threads may update them."""
     bounds = [*(str(float(bound)) for bound in value.bounds), "+Inf"]
     return list(zip(bounds, itertools.accumulate(list(value.buckets)), strict=True))

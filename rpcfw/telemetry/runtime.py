@@ -1,6 +1,7 @@
-"""Metrics of the process: the lag of its event loops, their tasks, and the pauses of the garbage collector.
+"""Process metrics: event loop lag, task counts and garbage collection pauses.
 
-prometheus_client and OpenTelemetry's system instrumentation already have processor time, memory and descriptors.
+CPU time, memory and file descriptors are already covered by prometheus_client and OpenTelemetry's system
+instrumentation.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind, Point
 
 INTERVAL_S = 0.25
-"""Interval between two measurements of a loop. Shorter blocks may go unnoticed."""
+"""Interval between lag measurements. Shorter stalls may go unnoticed."""
 LAGS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 PAUSES_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
 
@@ -35,7 +36,7 @@ class LoopLag:
         self.loop.call_at(self._due_at, _on_timer, known)
 
     def measure(self) -> None:
-        """The timer has fired: record its delay and set it again."""
+        """Record the timer's delay and schedule the next measurement."""
         self._lags.add(max(0.0, self.loop.time() - self._due_at))
         self._arm()
 
@@ -55,7 +56,7 @@ class PauseMeter:
         self._started = False
 
     def start(self) -> None:
-        """Begin to measure."""
+        """Start measuring."""
         if self._started:
             return
         self._started = True
@@ -70,7 +71,7 @@ class PauseMeter:
         weakref.finalize(self, _forget, on_collection)
 
     def on_collection(self, phase: str, generation: int) -> None:
-        """The garbage collector begins or ends a run."""
+        """Handle the start or end of a garbage collection."""
         if phase == "start":
             self._began_at = time.perf_counter()
         elif self._began_at and generation < len(self.pauses):
@@ -83,7 +84,7 @@ def _forget(on_collection: Any) -> None:
 
 
 class Runtime:
-    """The metrics of the process."""
+    """A collector for process metrics."""
 
     def __init__(self) -> None:
         self._lags = Distribution(LAGS_S)
@@ -91,7 +92,7 @@ class Runtime:
         self._pauses = PauseMeter()
 
     def watch_loop(self) -> None:
-        """Measure the running loop from now on."""
+        """Start measuring the running event loop."""
         loop = asyncio.get_running_loop()
         if id(loop) not in self._loops:
             self._loops = {key: lag for key, lag in self._loops.items() if not lag.loop.is_closed()}
@@ -99,7 +100,7 @@ class Runtime:
             self._pauses.start()
 
     def measure(self) -> Iterator[Measurement]:
-        """The current metrics. Any thread may call it."""
+        """Yield the current metrics. This method is thread-safe."""
         loops = [lag.loop for lag in list(self._loops.values()) if not lag.loop.is_closed()]
         yield Measurement(
             "rpcfw.event_loop.lag",

@@ -1,4 +1,4 @@
-"""`MetricStore` has all metrics of a process for one exporter, and makes the observer of each server and client."""
+"""Holds all metrics for one exporter and creates the observers for servers and clients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcfw.telemetry.runtime import Runtime
 from rpcfw.telemetry.targets import target_of
 
 MAX_TARGETS = 1000
-"""The number of server addresses with their own metrics. Calls to further ones are labelled with their service."""
+"""Maximum number of server addresses used as labels. Calls to additional servers are labelled by service."""
 
 
 class MetricStore:
@@ -30,7 +30,7 @@ class MetricStore:
         self._buckets_s: tuple[float, ...] | None = None
 
     def set_buckets(self, buckets_s: Iterable[float]) -> None:
-        """Set the bounds of the duration histograms. Raises ValueError if other bounds are in use."""
+        """Set the bounds of the duration histograms, or raise `ValueError` if different bounds are already in use."""
         bounds, current = check_buckets(buckets_s), self._buckets_s or DURATIONS_S
         in_use = self._buckets_s is not None or any(counter.methods for counter in self._counters.values())
         if in_use and bounds != current:
@@ -43,7 +43,7 @@ class MetricStore:
             counter.buckets_s = bounds
 
     def attach(self, owner: Server | Client) -> Observer:
-        """The observer for a server or client. One that is attached again is not counted twice."""
+        """Return the observer for a server or client. Attaching the same one twice does not count its calls twice."""
         if owner in self._known:
             return _Idle()
         self._known.add(owner)
@@ -56,7 +56,7 @@ class MetricStore:
         return self._counter(Side.CLIENT, target if len(self._counters) < MAX_TARGETS else None)
 
     def measure(self) -> Iterator[Measurement]:
-        """All metrics, one `Measurement` for each name."""
+        """Yield one `Measurement` per metric name."""
         found: dict[str, Measurement] = {}
         for counter in list(self._counters.values()):
             for measurement in counter.measure():
@@ -83,6 +83,6 @@ class MetricStore:
 
 
 class _Idle(Observer):
-    """Observes nothing and costs nothing."""
+    """An observer that does nothing."""
 
     sides = ()

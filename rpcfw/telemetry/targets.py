@@ -1,4 +1,4 @@
-"""The attributes for the two ends of a call, by OpenTelemetry's conventions."""
+"""OpenTelemetry attributes that describe the server and the peer of a call."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Attributes = Mapping[str, str | int]
 
 
 def target_of(client: Client) -> Attributes | None:
-    """The address of the only server that a client calls; None when it uses a registry or several servers."""
+    """Return the address attributes of a client's server, or `None` if it uses a registry or several servers."""
     nodes = client.nodes
     if len(nodes) != 1 or isinstance(nodes[0], Node):
         return None
@@ -22,15 +22,15 @@ def target_of(client: Client) -> Attributes | None:
 
 
 def service_of(path: str) -> Attributes:
-    """The attribute for clients with several servers: the name of the service in place of an address."""
+    """Return the service name as `server.address`, for clients with several servers."""
     return {"server.address": path.rpartition("/")[0]}
 
 
 @functools.lru_cache(maxsize=1000)
 def peer_of(peer: str) -> Attributes:
-    """The attributes of a peer, given as ``tcp://10.0.0.1:7000`` on a client or ``10.0.0.1:5000`` on a server."""
+    """Return the attributes of a peer, such as `tcp://10.0.0.1:7000` on a client or `10.0.0.1:5000` on a server."""
     scheme, found, rest = peer.partition("://")
-    place = (rest if found else peer).partition(" ")[0]  # after a space there is the subject of a certificate
+    place = (rest if found else peer).partition(" ")[0]  # drop the certificate subject
     host, colon, port = place.rpartition(":")
     if scheme in ("unix", "mem") or not colon or not port.isdigit():
         return _named("network.peer", place, 0) if place else {}

@@ -1,4 +1,4 @@
-"""The trace that a call belongs to, for logs: from OpenTelemetry if it is used, otherwise from the call's metadata."""
+"""Finds a call's trace IDs for logging, from OpenTelemetry if it is in use or otherwise from the metadata."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ _TRACEPARENT = re.compile(
     r"(?!ff)(?P<version>[0-9a-f]{2})-(?!0{32})(?P<trace>[0-9a-f]{32})-(?!0{16})(?P<span>[0-9a-f]{16})"
     r"-[0-9a-f]{2}(?P<rest>-.*)?"
 )
-"""The traceparent of W3C Trace Context. Only versions after 00 may have further fields."""
+"""The W3C Trace Context `traceparent` format. Only versions after 00 may have additional fields."""
 
 
 def trace_of(metadata: bytes) -> Mapping[str, str]:
-    """``trace_id`` and ``span_id`` of the current span, or else of the caller's; empty without a trace.
+    """Return the `trace_id` and `span_id` of the current span, falling back to the caller's span.
+
+    The result is empty if there is no trace.
 
     Args:
-        metadata: the call's packed metadata.
+        metadata: The packed metadata of the call.
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is not None:

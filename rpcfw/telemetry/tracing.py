@@ -1,7 +1,7 @@
-"""`Tracing` makes OpenTelemetry spans: for each call of a client, each retry and hedge, and each call a server handles.
+"""Distributed tracing with OpenTelemetry.
 
-It only needs OpenTelemetry's API; the program sets up an SDK that exports the spans. The program's propagator writes
-the context into the metadata, by default as W3C's traceparent, tracestate and baggage.
+This module only needs the OpenTelemetry API. The application configures an SDK to export the spans. The configured
+propagator writes the context to the metadata, by default as W3C `traceparent`, `tracestate` and `baggage`.
 """
 
 # An optional extra may be missing:
@@ -36,18 +36,21 @@ from rpcfw.telemetry.targets import Attributes, peer_of, service_of, target_of
 
 
 class Tracing(Observer):
-    """Makes a span for each call of a client, each retry and hedge, and each call that a server handles.
+    """An observer that creates OpenTelemetry spans for outgoing calls, retries, hedged attempts and incoming calls.
 
+    The trace context is propagated between services. Spans created inside a handler are children of the call's span.
+
+    Args:
+        tracer_provider: The tracer provider. Defaults to the global provider.
+        propagator: The propagator that injects and extracts the context. Defaults to the global propagator.
+        sample_ratio: The fraction of new traces to pass to the SDK's sampler, from 0 to 1. By default, all are passed.
+
+    Example:
+        ```python
         trace.set_tracer_provider(TracerProvider())
         rpcfw.serve(Shop(), observers=[Tracing()])
         rpcfw.connect("tcp://127.0.0.1:7000", observers=[Tracing()])
-
-    All hops of a call belong to one trace. Spans that a handler makes are children of the span of its call.
-
-    Args:
-        tracer_provider: makes the spans; by default the global one.
-        propagator: writes the context into metadata and reads it; by default the global one.
-        sample_ratio: the share of new traces that are passed to the SDK's sampler, from 0 to 1. None passes all.
+        ```
     """
 
     # Version 0.2.0 exposed these two attributes and `skips_served`. They have no effect.
@@ -82,7 +85,7 @@ class Tracing(Observer):
         return own
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return False, because the sampler is asked about every call. Kept for compatibility."""
+        """Return `False`, because every call goes through the sampler. Kept for backwards compatibility."""
         return False
 
     def begin(self, seen: ObservedCall) -> Any:
@@ -168,7 +171,7 @@ class Tracing(Observer):
         return span
 
     def _drops_trace(self, context: Context) -> bool:
-        """Return whether a call starts a new trace that `sample_ratio` keeps from the sampler."""
+        """Return whether the call starts a new trace that `sample_ratio` excludes."""
         return (
             self._sample_ratio is not None
             and not trace.get_current_span(context).get_span_context().is_valid

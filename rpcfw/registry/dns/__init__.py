@@ -1,8 +1,7 @@
-"""`DnsRegistry`: endpoints from DNS, by the addresses of a name with a port, or by the SRV records of a name.
+"""Service discovery through DNS address records or SRV records.
 
-A record is looked up again when its TTL has expired, or earlier if a client loses a server, as in gRPC. If a lookup
-fails, the last answer is used. This module decides when to ask. `lookup` asks, and `endpoints` makes endpoints of the
-records.
+As in gRPC, a name is resolved again when its TTL expires, or earlier if a client loses a server. If a lookup fails, the
+previous result is kept. This module schedules lookups, `lookup` performs them, and `endpoints` converts the records.
 """
 
 from __future__ import annotations
@@ -31,26 +30,26 @@ from rpcfw.registry.snapshots import SnapshotHub
 log = get_logger("rpcfw.registry")
 
 SERVICE = "{service}"
-"""Placeholder in a name for the service's name, in lower case, with hyphens for all but letters and digits."""
+"""Placeholder for the service name, which is lowercased and has non-alphanumeric characters replaced by hyphens."""
 _FIRST_RETRY_S, _MAX_RETRY_S = 1.0, 30.0
 _SPREAD = 0.1
 _EARLY_BACKOFF = 1.25
-"""Growth of the delay between early lookups that find no change. It is slow, because a cache may hide the change."""
+"""Backoff factor for early lookups that find no change. It is small, because a DNS cache may be hiding the change."""
 
 
 class DnsRegistry:
-    """Finds servers by DNS. It asks while a service is watched.
+    """A read-only registry that discovers servers through DNS. It only sends queries while a service is watched.
 
     Args:
-        name: the name to look up: its addresses, or without a `port` its SRV records. It may contain `SERVICE`; without
-            it, all services have the same servers.
-        port: port of the servers; None for SRV records.
-        lookup: asks the name server; None for those of the system. The hosts file is not read.
-        options: how answers become endpoints.
-        rng: for jitter.
+        name: The DNS name to resolve. It may contain the placeholder `{service}`. Without it, all services resolve to
+            the same servers.
+        port: The servers' port, or `None` to look up SRV records.
+        lookup: The resolver. Defaults to the system's name servers. The hosts file is not used.
+        options: The settings for converting records to endpoints.
+        rng: The random number generator for jitter.
 
     Attributes:
-        problem: why there is no answer, or that the name does not exist; empty while lookups succeed.
+        problem: The current lookup error, including a name that does not exist. Empty while lookups succeed.
     """
 
     def __init__(
@@ -79,10 +78,14 @@ class DnsRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> DnsRegistry:
-        """Read ``dns://10.0.0.2:53/shop.example:7000`` or ``dns:///_orders._tcp.shop.example``.
+        """Create a registry from a URL like `dns://10.0.0.2:53/shop.example:7000` or
+        `dns:///_orders._tcp.shop.example`.
 
-        The query takes timeout_s and the fields of `DnsOptions`; anything else becomes a label. Raises ValueError that
-        names the URL and the fix, and ImportError when dnspython is missing.
+        The query accepts `timeout_s` and the fields of `DnsOptions`. Other parameters become labels.
+
+        Raises:
+            ValueError: If the URL is invalid.
+            ImportError: If dnspython is not installed.
         """
         try:
             return cls._read(url)
@@ -116,14 +119,14 @@ class DnsRegistry:
         return cls(name, int(port) if port else None, lookup=resolver, options=options)
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Refuse: entering raises RpcError FAILED_PRECONDITION."""
+        """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
         return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered in DNS: add a record to {self._name} at its name "
             "server, or use a registry that servers can register at, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`."""
+        """Yield a service's registrations whenever they change. See `Registry.watch`."""
         return self._hub.watch(service)
 
     def resolve_now(self, service: str) -> None:
@@ -137,7 +140,7 @@ class DnsRegistry:
             followed.requested.set()
 
     async def services(self) -> frozenset[str]:
-        """Raise RpcError UNIMPLEMENTED: a name server does not list its names."""
+        """Raise `RpcError` with `UNIMPLEMENTED`, because DNS cannot list services."""
         raise RpcError(
             Code.UNIMPLEMENTED,
             f"DNS does not list services; ask a server at {self._name} for its own",
@@ -145,7 +148,7 @@ class DnsRegistry:
         )
 
     async def close(self) -> None:
-        """End the watches and the lookups. May be called again."""
+        """Stop all watches and lookups. Safe to call more than once."""
         self._hub.close()
         tasks = [followed.task for followed in self._followed.values() if followed.task is not None]
         self._followed.clear()
@@ -154,7 +157,7 @@ class DnsRegistry:
         if tasks:
             await asyncio.wait(tasks)
 
-    # -------------------------------------------------------------------------------------------- asking
+    # Lookups
 
     def _first_watcher(self, service: str) -> None:
         name = self._name_for(service)
@@ -202,7 +205,7 @@ class DnsRegistry:
                 pause_s = max(min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
             in_vain = was_requested and followed.endpoints == before
             delay_s = min(delay_s * _EARLY_BACKOFF, min_ttl_s) if in_vain else first_delay_s
-            jitter = 1.0 + _SPREAD * rng.random()  # so that clients do not all ask when a record expires
+            jitter = 1.0 + _SPREAD * rng.random()  # spread out the queries of different clients
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(loop.time() + pause_s * jitter):
                     await asyncio.sleep(delay_s * jitter)

@@ -1,7 +1,7 @@
-"""Makes endpoints of the DNS records of a name: which records count, their weights, and how long they are valid.
+"""Converts the DNS records of a name to endpoints with weights, priorities and a TTL.
 
-`dns` decides when to ask. The only state kept here is the last addresses of each host, for when one of several lookups
-fails. Priorities and weights are those of RFC 2782.
+The only state is each host's last known addresses, which are used if some lookups fail. Priorities and weights follow
+RFC 2782.
 """
 
 from __future__ import annotations
@@ -19,25 +19,28 @@ from rpcfw.registry.dns.lookup import Lookup, LookupFailed, SrvRecord
 log = get_logger("rpcfw.registry")
 
 MAX_TARGETS = 256
-"""The largest number of SRV records of one name that are used."""
+"""Maximum number of SRV records used per name."""
 _AT_ONCE = 16
 _FAMILIES = {"auto": ("A", "AAAA"), "4": ("A",), "6": ("AAAA",), "any": ("A", "AAAA")}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DnsOptions:
-    """How records become endpoints, and how often they are looked up. Raises ValueError.
+    """Settings for DNS lookups and the endpoints they produce.
 
     Attributes:
-        scheme: scheme of the endpoints: tcp, tls or udp. With tls, the server's certificate must have the name that was
-            looked up, or for an SRV record its domain, unless `labels` has a ``hostname``.
-        weight: weight of endpoints from address records; SRV records have their own.
-        labels: labels of all endpoints.
-        family: ``4``, ``6``, ``any`` for both, or ``auto``: IPv6 only if there is no IPv4 address, so that a server
-            with both does not count as two.
-        min_ttl_s: the shortest time between two regular lookups, in seconds, above 0, whatever the TTL. After a
-            failed lookup or the loss of a server, the first few lookups come sooner.
-        max_ttl_s: the longest time between two lookups.
+        scheme: The endpoint scheme: `tcp`, `tls` or `udp`. With `tls`, the server's certificate must match the resolved
+            name, or the domain of an SRV name, unless `labels` contains a `hostname`.
+        weight: The weight of endpoints from address records. SRV records have their own weights.
+        labels: The labels to add to all endpoints.
+        family: The address family: `4`, `6`, `any` or `auto`. `auto` uses IPv6 only if there is no IPv4 address, so
+            that a dual-stack server is not counted twice.
+        min_ttl_s: The minimum time between regular lookups, regardless of the TTL. Must be positive. The first few
+            lookups after a failure or a lost server happen sooner.
+        max_ttl_s: The maximum time between lookups.
+
+    Raises:
+        ValueError: If a setting is invalid.
     """
 
     scheme: str = "tcp"
@@ -67,12 +70,12 @@ Ranked = tuple[Endpoint, int]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Found:
-    """The endpoints that were found for a name.
+    """The result of resolving a name.
 
     Attributes:
-        endpoints: each with its priority; empty when the name has no records.
-        ttl_s: how long they are valid, in seconds; 0 when not known.
-        problem: that a part of them could not be looked up, or that the name does not exist; otherwise empty.
+        endpoints: The endpoints and their priorities. Empty if the name has no records.
+        ttl_s: The time to live in seconds, or 0 if unknown.
+        problem: An error message if some lookups failed or the name does not exist, otherwise empty.
     """
 
     endpoints: tuple[Ranked, ...]
@@ -90,11 +93,7 @@ class _Host:
 
 
 class Finder:
-    """Finds the endpoints of one name.
-
-    Args:
-        name: the name to look up: its addresses, or without a `port` its SRV records.
-    """
+    """Resolves one name to endpoints, using address records if `port` is set and SRV records otherwise."""
 
     def __init__(self, name: str, port: int | None, lookup: Lookup, options: DnsOptions) -> None:
         self.name = name
@@ -104,7 +103,7 @@ class Finder:
         self._hosts: dict[str, _Host] = {}
 
     async def find(self) -> Found:
-        """Look the name up. Raises LookupFailed."""
+        """Resolve the name, or raise `LookupFailed`."""
         if self._port is None:
             return await self._by_targets()
         host = await self._addresses(self.name)
@@ -115,7 +114,7 @@ class Finder:
         return Found(tuple(endpoints), host.ttl_s, "" if host.exists else _missing(self.name))
 
     async def _by_targets(self) -> Found:
-        """The endpoints of SRV records. A host whose lookup fails keeps its last addresses. Fails if all lookups do."""
+        """Resolve SRV records. A host whose lookup fails keeps its previous addresses, unless all lookups fail."""
         answer = await self._lookup.targets(self.name)
         if not answer.records:
             return Found((), answer.ttl_s or 0.0, "" if answer.exists else _missing(self.name))
@@ -156,7 +155,7 @@ class Finder:
                 return error
 
     async def _addresses(self, host: str) -> _Host:
-        """The addresses of a host in the chosen families. Raises LookupFailed."""
+        """Return a host's addresses in the configured families, or raise `LookupFailed`."""
         found: list[str] = []
         ttls: list[float] = []
         for kind in _FAMILIES[self._options.family]:
@@ -182,7 +181,7 @@ def _missing(name: str) -> str:
 
 
 def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
-    """At most `MAX_TARGETS` records, those with the lowest priority numbers first."""
+    """Return at most `MAX_TARGETS` records, lowest priority number first."""
     if len(targets) > MAX_TARGETS:
         log.warning(
             "%s has %d SRV records, more than %d: the others are ignored", name, len(targets), MAX_TARGETS
@@ -191,7 +190,10 @@ def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
 
 
 def _shares(weights: Sequence[int]) -> list[int]:
-    """Convert SRV weights. An endpoint of weight 0 gets no calls; in SRV it gets few, or equal shares if all are 0."""
+    """Convert SRV weights to endpoint weights.
+
+    An endpoint with weight 0 receives no calls. In SRV, weight 0 means a small share, or equal shares if all are 0.
+    """
     if not any(weights):
         return [100] * len(weights)
     if all(weights):

@@ -1,6 +1,6 @@
-"""Asks a name server for the addresses of a host or the SRV records of a service.
+"""DNS lookups for address records and SRV records (RFC 2782).
 
-This is the only module that uses dnspython; its answers are plain values. SRV records follow RFC 2782.
+This is the only module that uses dnspython, and it does not expose any of that library's types.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ MISSING = "dns:// needs dnspython: pip install 'rpcfw[dns]'"
 
 
 class LookupFailed(Exception):
-    """There was no answer; the message says why. The name may exist or not."""
+    """Raised when a DNS query gets no usable response. The name may or may not exist."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DnsAnswer:
-    """The answer of a name server.
+    """The response to a DNS query.
 
     Attributes:
-        records: addresses as texts, or `SrvRecord`; may be empty.
-        ttl_s: how long the records are valid, in seconds; None when there are none.
-        exists: whether the name exists.
+        records: Address strings or `SrvRecord` objects. May be empty.
+        ttl_s: The time to live in seconds, or `None` if there are no records.
+        exists: Whether the name exists.
     """
 
     records: tuple[Any, ...]
@@ -34,7 +34,7 @@ class DnsAnswer:
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
 class SrvRecord:
-    """One SRV record. Clients use the reachable servers with the lowest priority number, shared by their weights."""
+    """An SRV record. Clients use the reachable servers with the lowest priority number, in proportion to weight."""
 
     priority: int
     weight: int
@@ -46,21 +46,24 @@ class Lookup(Protocol):
     """Looks up names in DNS."""
 
     async def addresses(self, host: str, kind: str) -> DnsAnswer:
-        """The addresses of a host; `kind` is ``A`` or ``AAAA``. Raises LookupFailed."""
+        """Return a host's `A` or `AAAA` records, depending on `kind`, or raise `LookupFailed`."""
         ...
 
     async def targets(self, name: str) -> DnsAnswer:
-        """The SRV records of a name. Raises LookupFailed."""
+        """Return the SRV records of a name, or raise `LookupFailed`."""
         ...
 
 
 class DnsResolver:
-    """Asks one name server, or those of the system. Raises ImportError that says what to install.
+    """A resolver that queries a specific name server or the system's name servers.
 
     Args:
-        nameserver: IP address; empty for those of the system, with the system's search list for short names.
-        port: port of the name server.
-        timeout_s: seconds for one lookup, including retries and TCP.
+        nameserver: The name server's IP address. If empty, the system's name servers and search list are used.
+        port: The name server's port.
+        timeout_s: The timeout for one lookup in seconds, including retries and TCP fallback.
+
+    Raises:
+        ImportError: If dnspython is not installed.
     """
 
     def __init__(self, nameserver: str = "", port: int = 53, *, timeout_s: float = 5.0) -> None:
@@ -71,12 +74,12 @@ class DnsResolver:
         self._resolver: Any = None
 
     async def addresses(self, host: str, kind: str) -> DnsAnswer:
-        """The addresses of a host; `kind` is ``A`` or ``AAAA``. Raises LookupFailed."""
+        """Return a host's `A` or `AAAA` records, depending on `kind`, or raise `LookupFailed`."""
         records, ttl_s, exists = await self._ask(host, kind)
         return DnsAnswer(tuple(sorted({record.address for record in records})), ttl_s, exists)
 
     async def targets(self, name: str) -> DnsAnswer:
-        """The SRV records of a name. Raises LookupFailed."""
+        """Return the SRV records of a name, or raise `LookupFailed`."""
         records, ttl_s, exists = await self._ask(name, "SRV")
         targets = {
             SrvRecord(record.priority, record.weight, record.target.to_text(omit_final_dot=True), record.port)

@@ -1,8 +1,8 @@
-"""`EtcdRegistry`, a registry in etcd, accessed over its JSON gateway.
+"""A registry backed by etcd, accessed through its JSON gateway.
 
-It joins a `lease`, which registers, a `watch` for each watched service, and a hub for the watchers. The
-keys are ``prefix/service/address``, the values the JSON of `Registration`: ``etcdctl get --prefix`` shows them. Needs
-``pip install 'rpcfw[etcd]'``, whose modules are imported when the first registry is made.
+The `lease` module registers servers, and `watch` follows services. Keys have the form `prefix/service/address`, and
+values are JSON-encoded `Registration` objects, so you can inspect them with `etcdctl get --prefix`. Requires
+`rpcfw[etcd]`, which is imported when the first registry is created.
 """
 
 from __future__ import annotations
@@ -36,29 +36,29 @@ if TYPE_CHECKING:
     from rpcfw.registry.etcd.gateway import Gateway
 
 MAX_KEYS = 20_000
-"""The largest number of registrations that `EtcdRegistry.services` reads."""
+"""Maximum number of registrations that `EtcdRegistry.services` reads."""
 _PORT = 2379
 _OPTIONS = frozenset({"lease_s", "timeout_s", *TLS_OPTIONS})
 
 
 class EtcdRegistry:
-    """Keeps registrations in etcd 3.4 or later.
-
-    Attributes:
-        problem: why etcd cannot be reached, as a sentence; empty while it can.
+    """A registry that stores registrations in etcd 3.4 or later.
 
     Args:
-        urls: ``http://host:port`` of each member. One is used until it fails, then the next.
-        prefix: the beginning of all keys.
-        lease_s: a registration is removed this long after its server has died; rounded up to whole seconds. etcd raises
-            it to one and a half election timeouts (2 s by default).
-        timeout_s: how long `register` and `services` wait for an answer.
-        tls: settings for ``https`` URLs.
-        login: user and password, if etcd requires them.
+        urls: The `http://host:port` URL of each member. The client fails over to the next member on errors.
+        prefix: The prefix for all keys.
+        lease_s: How long a registration remains after its server dies, rounded up to whole seconds. etcd enforces a
+            minimum of 1.5 election timeouts (2 seconds by default).
+        timeout_s: The timeout for `register()` and `services()`.
+        tls: The SSL context for `https` URLs.
+        login: The username and password, if etcd requires authentication.
+
+    Attributes:
+        problem: The current connection error, or an empty string.
 
     Raises:
-        ValueError: a URL or time cannot be used.
-        ImportError: aiohttp is not installed.
+        ValueError: If a URL is invalid.
+        ImportError: If aiohttp is not installed.
     """
 
     def __init__(
@@ -89,10 +89,13 @@ class EtcdRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> EtcdRegistry:
-        """Read ``etcd://user:password@host:port,host:port/prefix?lease_s=10&timeout_s=5``.
+        """Create a registry from a URL like `etcd://user:password@host:port,host:port/prefix?lease_s=10&timeout_s=5`.
 
-        Without a user, those of etcdctl are used: ETCDCTL_USER and ETCDCTL_PASSWORD in the environment. ``ca``, or
-        ``cert`` and ``key`` with it, name files and make it TLS. Raises ValueError that names what is wrong.
+        Credentials default to the `ETCDCTL_USER` and `ETCDCTL_PASSWORD` environment variables. To enable TLS, pass file
+        paths in the `ca`, `cert` and `key` query parameters.
+
+        Raises:
+            ValueError: If the URL is invalid.
         """
         parts, options = split_options(url, "etcd", _OPTIONS)
         user, _, hosts = parts.netloc.rpartition("@")
@@ -109,7 +112,7 @@ class EtcdRegistry:
         )
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """See `Registry.register`."""
+        """Register a service for the duration of an `async with` block. See `Registry.register`."""
         if self._lease_keeper is None:
             from rpcfw.registry.etcd.lease import EtcdLeaseStore
 
@@ -123,11 +126,11 @@ class EtcdRegistry:
         return self._lease_keeper.register(registration)
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. Watchers of one service share one stream."""
+        """Yield a service's registrations whenever they change. Watchers of the same service share one stream."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """See `Registry.services`. Raises RpcError UNAVAILABLE."""
+        """Return the names of all registered services, or raise `RpcError` with `UNAVAILABLE`."""
         from rpcfw.registry.etcd.gateway import RangeResponse
         from rpcfw.registry.etcd.keys import folder_of, range_of, service_of
 
@@ -142,7 +145,7 @@ class EtcdRegistry:
         return frozenset(service_of(self._prefix, entry.key) for entry in ranged.kvs) - {""}
 
     async def close(self) -> None:
-        """See `Registry.close`. Registrations are removed if etcd can be reached."""
+        """Close the registry, removing this process's registrations if etcd is reachable."""
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
         self._hub.close()
@@ -190,13 +193,13 @@ def _gateway(
         from rpcfw.registry.etcd.login import EtcdLogin
     except ModuleNotFoundError as error:
         raise ImportError(f"a registry in etcd needs {error.name}: pip install 'rpcfw[etcd]'") from error
-    # So that at least two members are tried within the timeout of a call.
+    # Leave time to try at least two members within the overall timeout.
     timeout_s /= min(2, len(urls))
     return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
 
 
 def _member(url: str, member: str) -> str:
-    """``host:port`` of one member, with etcd's default port when none is given. Raises ValueError."""
+    """Return a member's `host:port`, adding etcd's default port if necessary. Raise `ValueError` if it is invalid."""
     try:
         host, port = host_and_port(member, _PORT)
     except ValueError as error:
@@ -205,7 +208,7 @@ def _member(url: str, member: str) -> str:
 
 
 def _login(url: str, user: str) -> tuple[str, str] | None:
-    """User and password from a URL, or from etcdctl's environment variables. Raises ValueError."""
+    """Return the credentials from the URL or etcdctl's environment variables. Raise `ValueError` if incomplete."""
     if user:
         name, colon, password = (unquote(part) for part in user.partition(":"))
     else:

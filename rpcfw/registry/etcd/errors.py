@@ -1,4 +1,4 @@
-"""Errors of etcd and of the connection to it, as sentences that say how to fix them."""
+"""Translates etcd errors and connection errors into actionable messages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _GATEWAY_OFF = (
 
 
 class EtcdRefusal(StoreUnavailable):
-    """etcd refused a request, and every other member would too. `code` is gRPC's."""
+    """Raised when etcd rejects a request that any other member would also reject. `code` is the gRPC status code."""
 
     def __init__(self, message: str, code: int, *, of_token: bool = False) -> None:
         super().__init__(message)
@@ -42,7 +42,7 @@ class EtcdRefusal(StoreUnavailable):
 
 
 class ErrorBody(msgspec.Struct, frozen=True):
-    """The body of an error response. The gateway has the gRPC code in one of two fields."""
+    """The body of an error response. The gRPC status code may be in either of two fields."""
 
     message: str = ""
     code: int = 0
@@ -50,7 +50,7 @@ class ErrorBody(msgspec.Struct, frozen=True):
 
 
 def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
-    """The exception for a response with an error status."""
+    """Create the exception for an error response."""
     try:
         error = msgspec.json.decode(body, type=ErrorBody, strict=False)
     except msgspec.MsgspecError:
@@ -66,13 +66,13 @@ def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
 
 
 def fix(reason: str) -> str:
-    """How to fix the error that etcd gives as its reason; empty when the reason itself says so."""
+    """Return a hint for an etcd error message, or an empty string if it needs none."""
     return next((what for said, what in _FIXES.items() if said in reason), "")
 
 
 @contextlib.asynccontextmanager
 async def translated(url: str) -> AsyncIterator[None]:
-    """Turn errors of aiohttp, of the system and of decoding into `StoreUnavailable`."""
+    """Convert aiohttp, operating system and decoding errors to `StoreUnavailable`."""
     try:
         yield
     except TimeoutError:
@@ -86,7 +86,7 @@ async def translated(url: str) -> AsyncIterator[None]:
 
 
 def _trouble(error: Exception) -> str:
-    """The cause and the fix. aiohttp's own text would repeat the address."""
+    """Describe the cause and the fix. aiohttp's message is avoided because it repeats the address."""
     cause = system_error(error)
     lost = cause is not None and cause.errno in (errno.ECONNRESET, errno.EPIPE)
     if isinstance(error, aiohttp.ClientConnectorError) and (lost or cause is None):

@@ -1,8 +1,8 @@
-"""A client of etcd's JSON gateway: requests and watches over HTTP, at several members in turn.
+"""A client for etcd's JSON gateway, with failover between members.
 
-The size of an answer is bounded, and every failure is a `StoreUnavailable` whose message says where and why
-(`errors`). What the answers mean is decided in `lease` and `watch`.
-Needs aiohttp. Source: etcd's documentation, "gRPC gateway" (3.4), whose numbers come as strings and keys as base64.
+Response sizes are limited, and every failure raises `StoreUnavailable` with the member and the cause (see `errors`).
+The `lease` and `watch` modules interpret the responses. Requires aiohttp. The gateway encodes numbers as strings and
+keys as base64; see "gRPC gateway" in the etcd 3.4 documentation.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rpcfw.registry.etcd.login import PATH, AuthenticateResponse, EtcdLogin
 from rpcfw.registry.remote import StoreUnavailable
 
 MAX_ANSWER_BYTES = 16 * 1024 * 1024
-"""The largest response, and the largest message of a watch, that is accepted."""
+"""Maximum size of a response or a watch message."""
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class KeyValue(msgspec.Struct, frozen=True):
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """A change of a key: ``DELETE``, or a put, whose type etcd omits."""
+    """A change to a key. The type is `DELETE` or `PUT`, which etcd omits as the default."""
 
     kv: KeyValue
     type: str = "PUT"
@@ -78,14 +78,14 @@ class _RangeInTxn(msgspec.Struct, frozen=True):
 
 
 class TxnResponse(msgspec.Struct, frozen=True):
-    """The response to a transaction, and to other requests of which only the header is needed."""
+    """The response to a transaction. Also used for requests that only need the response header."""
 
     header: ResponseHeader = ResponseHeader()
     responses: list[_RangeInTxn] = []
 
 
 class WatchResponse(msgspec.Struct, frozen=True):
-    """A message of a watch."""
+    """A message in a watch stream."""
 
     header: ResponseHeader = ResponseHeader()
     created: bool = False
@@ -101,7 +101,7 @@ class _StreamMessage(msgspec.Struct, frozen=True):
 
 
 def base64_of(data: bytes | str) -> str:
-    """The encoding of keys and values in requests."""
+    """Encode a key or value for a request."""
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
 
 
@@ -117,13 +117,13 @@ def _headers(token: str) -> dict[str, str]:
 
 
 class Gateway:
-    """A connection to etcd. One member is used until it fails, then the next. The first request opens it.
+    """A connection to etcd that opens on first use and fails over between members.
 
     Args:
-        urls: ``http://host:port`` of each member.
-        timeout_s: timeout of one request to one member.
-        tls: settings for ``https``.
-        login: the user, if etcd requires one.
+        urls: The `http://host:port` URL of each member.
+        timeout_s: The timeout for one request to one member.
+        tls: The SSL context for `https` URLs.
+        login: The credentials, if etcd requires authentication.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ class Gateway:
         self._closed = False
 
     async def ask(self, path: str, body: dict[str, Any], answer: type[T]) -> T:
-        """One request. Raises `EtcdRefusal` when a member refuses it, and `StoreUnavailable` when none answers."""
+        """Send a request. Raise `EtcdRefusal` if it is rejected, or `StoreUnavailable` if no member responds."""
         problems = []
         for _ in self._urls:
             url = self._urls[self._current]
@@ -157,7 +157,7 @@ class Gateway:
         raise StoreUnavailable("; ".join(problems))
 
     async def _ask_as_user(self, url: str, path: str, body: dict[str, Any], answer: type[T]) -> T:
-        """Send a request, and again with a new token if etcd says that the token is the problem."""
+        """Send an authenticated request, retrying once with a new token if the token is rejected."""
         token = await self._token(url)
         try:
             return await self._ask(url, path, body, answer, token)
@@ -220,12 +220,12 @@ class Gateway:
             raise
 
     def leave(self, url: str = "") -> None:
-        """Use the next member from now on. With a URL, only if that member is still the current one."""
+        """Switch to the next member. If `url` is given, switch only if it is still the current member."""
         if not url or self._urls[self._current] == url:
             self._current = (self._current + 1) % len(self._urls)
 
     async def close(self) -> None:
-        """Close all connections. May be called again."""
+        """Close all connections. Safe to call more than once."""
         self._closed = True
         session, self._session = self._session, None
         if session is not None:
@@ -253,7 +253,7 @@ class Stream:
         self._searched = 0
 
     async def next(self) -> WatchResponse:
-        """Wait for the next message. Cancelling loses none. Raises `StoreUnavailable` when the watch breaks or ends."""
+        """Return the next message, or raise `StoreUnavailable` if the watch ends. Cancellation loses no messages."""
         while True:
             end = self._buffer.find(b"\n", self._searched)
             if end >= 0:

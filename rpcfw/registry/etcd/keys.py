@@ -1,4 +1,4 @@
-"""The keys of registrations in etcd, ``prefix/service/address``, and the ranges of one service and of all."""
+"""Builds and parses the etcd keys of registrations, which have the form `prefix/service/address`."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from rpcfw.registry.registration import Registration
 
 
 def folder_of(prefix: str, service: str = "") -> str:
-    """The common beginning of a service's keys, or of all keys. A slash in a service's name is escaped."""
+    """Return the key prefix for one service or for all services. Slashes in the service name are escaped."""
     return f"{prefix}/{quote(service, safe='')}/" if service else f"{prefix}/"
 
 
 def key_of(prefix: str, registration: Registration) -> str:
-    """The key of a registration."""
+    """Return the etcd key of a registration."""
     return folder_of(prefix, registration.service) + registration.endpoint.address
 
 
 def range_of(folder: str) -> dict[str, str]:
-    """The ``key`` and ``range_end`` of a request for all keys that begin with the folder."""
+    """Return the `key` and `range_end` fields that select all keys with the prefix `folder`."""
     return {"key": base64_of(folder), "range_end": base64_of(folder[:-1] + chr(ord(folder[-1]) + 1))}
 
 
 def service_of(prefix: str, key: bytes) -> str:
-    """The service of a key; empty when it is not a key of a registration."""
+    """Return the service name in a key, or an empty string if it is not a registration key."""
     text = key.decode(errors="replace")
     folder = folder_of(prefix)
     service, slash, address = text.removeprefix(folder).partition("/")

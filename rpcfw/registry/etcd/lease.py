@@ -1,7 +1,7 @@
-"""The `LeaseStore` for etcd. All registrations of one process share one lease, which one request renews.
+"""The `LeaseStore` for etcd. All registrations of a process share one lease, which is renewed in one request.
 
-etcd deletes the keys when the lease expires. A process that registers a key which exists takes it over with its own
-lease, so nothing here deletes a key that is not under the lease of this process.
+etcd deletes the keys when the lease expires. Registering an existing key moves it to the new process's lease, so this
+module only deletes keys that are attached to its own lease.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _OPERATIONS = 100
 
 
 class EtcdLeaseStore:
-    """Keeps registrations under one lease, which is granted with the first."""
+    """Stores registrations under one lease, which is created with the first registration."""
 
     def __init__(self, gateway: Gateway, prefix: str, lease_s: float) -> None:
         self._gateway = gateway
@@ -30,7 +30,7 @@ class EtcdLeaseStore:
         self._id = 0
 
     async def put(self, registration: Registration) -> None:
-        """Put the key, under a new lease if the old one has expired."""
+        """Store a registration, creating a new lease if the previous one has expired."""
         if self._id:
             try:
                 await self._put(registration)

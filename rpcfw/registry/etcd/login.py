@@ -1,7 +1,7 @@
-"""Logs in to etcd as a user. The JSON gateway wants the resulting token with each request.
+"""Authentication for etcd. The JSON gateway requires a token with each request.
 
-Tokens expire, and become invalid when the user's password or roles change, so a refused token is replaced. Source:
-etcd's documentation, "gRPC gateway: set up authentication".
+Tokens expire, and they become invalid when the user's password or roles change, so a rejected token is replaced. See
+"gRPC gateway: set up authentication" in the etcd documentation.
 """
 
 from __future__ import annotations
@@ -17,18 +17,13 @@ PATH = "auth/authenticate"
 
 
 class AuthenticateResponse(msgspec.Struct, frozen=True):
-    """The response to a login."""
+    """The response to an authentication request."""
 
     token: str
 
 
 class EtcdLogin:
-    """One user and its current token.
-
-    Args:
-        user: the user's name.
-        password: the user's password.
-    """
+    """The credentials of an etcd user and the current token."""
 
     def __init__(self, user: str, password: str) -> None:
         self._body = {"name": user, "password": password}
@@ -36,9 +31,9 @@ class EtcdLogin:
         self._turn = asyncio.Lock()
 
     async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
-        """The token. Without one, `ask` is called to log in. Empty when authentication is off in etcd.
+        """Return the token, calling `ask` to authenticate if necessary. It is empty if authentication is disabled.
 
-        Concurrent requests share one login, which takes etcd a tenth of a second of processor time.
+        Concurrent requests share one authentication, which costs etcd about 0.1 seconds of CPU time.
         """
         async with self._turn:
             if self._token is None:
@@ -51,6 +46,6 @@ class EtcdLogin:
             return self._token
 
     def forget(self, token: str) -> None:
-        """A token was refused: log in again at the next request, unless there is a newer token already."""
+        """Discard a rejected token so that the next request authenticates again, unless it was already replaced."""
         if self._token == token:
             self._token = None

@@ -1,9 +1,10 @@
-"""Follows the registrations of one service in etcd: reads its range once, then watches from the next revision on.
+"""Watches one service's registrations in etcd, by reading its key range and then watching from the next revision.
 
-After a lost connection the watch resumes at the same revision. If the history it needs was compacted, the range is read
-again. If etcd has lost its data, known registrations are kept for the length of a lease, so that servers can register
-again. The range is also read periodically, in case a watch has stopped silently. Source: etcd's documentation, "KV API
-guarantees" and "Interacting with etcd: watch historical changes of keys".
+After a lost connection, the watch resumes at the same revision. If that revision was compacted, the range is read
+again. If etcd has lost its data, known registrations are kept for one lease period to give servers time to register
+again. The range is also polled, in case the watch has stopped silently.
+
+See "KV API guarantees" and "Interacting with etcd: watch historical changes of keys" in the etcd documentation.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 log = get_logger("rpcfw.registry")
 
 CHECK_S = 10.0
-"""Interval at which the range is read beside the watch. A watch that dies silently is noticed within it."""
+"""Interval for polling the range, which detects a watch that has stopped silently."""
 _CHECK_AFTER_BREAK_S = 2.0
-"""After a lost connection the range is read after a random time up to this, so that clients do not all read at once."""
+"""Maximum random delay before reading the range after a lost connection, so that clients do not all read at once."""
 _GAP_S = 0.05
-"""The shortest time between two snapshots, so that a burst of changes does not copy all registrations for each one."""
+"""Minimum time between snapshots, so that a burst of changes does not copy all registrations each time."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -50,14 +51,14 @@ class _Lost:
 
 
 class EtcdFollower:
-    """Follows one service and publishes each change.
+    """Watches one service and publishes each change.
 
     Args:
-        gateway: the connection to etcd.
-        prefix: the beginning of all keys.
-        service: its name.
-        grace_s: how long registrations are kept after etcd has lost its data.
-        publish: called with all registrations after each change.
+        gateway: The connection to etcd.
+        prefix: The prefix for all keys.
+        service: The service name.
+        grace_s: How long to keep registrations after etcd has lost its data.
+        publish: Called with all registrations after each change.
     """
 
     def __init__(
@@ -78,17 +79,17 @@ class EtcdFollower:
         self._known: dict[bytes, Registration] = {}
         self._lost: dict[bytes, _Lost] = {}
         self._head: ResponseHeader | None = None
-        """Header of the last response: the revision up to which everything is known, and the cluster it belongs to."""
+        """The latest response header, which identifies the cluster and the last known revision."""
         self._to_read = True
-        """The range has to be read before the watch can start or resume."""
+        """Whether the range must be read before the watch can start or resume."""
         self._check_at = 0.0
         self._published_at = -math.inf
         self._publish_at = math.inf
-        """When the changes since the last snapshot are due; infinite if there are none."""
+        """When to publish the pending changes, or infinity if there are none."""
         self._fault = ""
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
-        """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
+        """Watch until cancelled. `report` is called with each error message, and with an empty string on recovery."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(rng)
         while True:
@@ -121,7 +122,7 @@ class EtcdFollower:
                 await asyncio.sleep(backoff.next_s())
 
     async def _message(self, stream: Stream) -> WatchResponse:
-        """The next message of the watch. Meanwhile, expire lost registrations and read the range when it is time."""
+        """Wait for the next watch message, while expiring lost registrations and polling the range."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -151,7 +152,7 @@ class EtcdFollower:
         return self._head.revision if self._head is not None else 0
 
     def _is_other_history(self, head: ResponseHeader) -> bool:
-        """Whether revisions from before mean nothing here: it is another cluster, or one that has lost its data."""
+        """Return whether earlier revisions are invalid, because this is a different cluster or it has lost its data."""
         known = self._head
         return known is not None and (
             head.cluster_id != known.cluster_id
@@ -160,7 +161,7 @@ class EtcdFollower:
         )
 
     def _take_over(self, ranged: RangeResponse) -> None:
-        """Take over the result of a range request."""
+        """Replace the known registrations with the result of a range request."""
         if self._is_other_history(ranged.header):
             until = asyncio.get_running_loop().time() + self._grace_s
             self._lost |= {key: _Lost(registration, until) for key, registration in self._known.items()}
@@ -172,7 +173,7 @@ class EtcdFollower:
         self._publish_all()
 
     def _apply(self, message: WatchResponse) -> bool:
-        """Apply a message of the watch, without changes known already. False when the watch has to be opened again."""
+        """Apply the new events in a watch message. Return `False` if the watch must be reopened."""
         if message.canceled and not message.compact_revision:
             reason = message.cancel_reason or "without a reason"
             raise EtcdRefusal(f"etcd cancels the watch of {self._service}: {reason}{fix(reason)}", 0)

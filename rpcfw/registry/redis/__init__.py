@@ -1,9 +1,8 @@
-"""`RedisRegistry`, a registry in Redis.
+"""A registry backed by Redis.
 
-It joins a `store`, which registers, a `watch` for each watched service, the channel on which changes are
-published, and a hub for the watchers. `scripts` has the format of the keys. Needs ``pip install 'rpcfw[redis]'``,
-whose modules are imported when the first registry is made. Redis Cluster is not supported, since a script uses keys of
-several slots.
+The `store` module registers servers, `watch` follows services, and `scripts` defines the key layout. Changes are
+announced on a pub/sub channel. Requires `rpcfw[redis]`, which is imported when the first registry is created. Redis
+Cluster is not supported, because the scripts use keys from several hash slots.
 """
 
 from __future__ import annotations
@@ -41,29 +40,28 @@ if TYPE_CHECKING:
 log = get_logger("rpcfw.registry")
 
 _TLS: dict[str, str] = dict(zip(TLS_OPTIONS, ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"), strict=True))
-"""Options for TLS, with redis-py's names for them."""
+"""Maps the TLS options to their redis-py names."""
 _SENTINEL = ("sentinel", "sentinel_user", "sentinel_password")
 _OPTIONS = frozenset({"lease_s", "timeout_s", "prefix", *_TLS, *_SENTINEL})
 
 
 class RedisRegistry:
-    """Keeps registrations in Redis 5 or later.
-
-    Attributes:
-        problem: why Redis cannot be reached, or which permission is missing, as a sentence; empty while everything
-            works.
+    """A registry that stores registrations in Redis 5 or later.
 
     Args:
-        url: in redis-py's form: ``redis://user:password@host:port/0``, or ``rediss://`` for TLS. With the option
-            ``sentinel=NAME`` the hosts are Sentinels, which know the address of the primary NAME; ``sentinel_user`` and
-            ``sentinel_password`` are the login for them.
-        prefix: the beginning of all keys.
-        lease_s: a registration is removed this long after its server has died.
-        timeout_s: how long `register` and `services` wait for an answer.
+        url: A redis-py URL such as `redis://user:password@host:port/0`, or `rediss://` for TLS. With the
+            `sentinel=NAME` option, the hosts are Sentinels that monitor the primary NAME. Their credentials go in
+            `sentinel_user` and `sentinel_password`.
+        prefix: The prefix for all keys.
+        lease_s: How long a registration remains after its server dies, in seconds.
+        timeout_s: The timeout for `register()` and `services()`.
+
+    Attributes:
+        problem: The current connection or permission error, or an empty string.
 
     Raises:
-        ValueError: a URL or time cannot be used.
-        ImportError: redis-py is not installed.
+        ValueError: If the URL is invalid.
+        ImportError: If redis-py is not installed.
     """
 
     def __init__(
@@ -84,9 +82,13 @@ class RedisRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> RedisRegistry:
-        """Read ``redis://host:port/0?lease_s=10&timeout_s=5&prefix=rpcfw``; ``sentinel=NAME`` as for the constructor.
+        """Create a registry from a URL like `redis://host:port/0?lease_s=10&timeout_s=5&prefix=rpcfw`.
 
-        With ``rediss://``, ``ca``, ``cert`` and ``key`` name files. Raises ValueError that names what is wrong.
+        The Sentinel options are the same as for the constructor. With `rediss://`, you can pass file paths in `ca`,
+        `cert` and `key`.
+
+        Raises:
+            ValueError: If the URL is invalid.
         """
         scheme = "rediss" if url.startswith("rediss:") else "redis"
         parts, options = split_options(url, scheme, _OPTIONS)
@@ -112,7 +114,7 @@ class RedisRegistry:
         )
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """See `Registry.register`."""
+        """Register a service for the duration of an `async with` block. See `Registry.register`."""
         if self._lease_keeper is None:
             from rpcfw.registry.redis.store import RedisLeaseStore
 
@@ -139,18 +141,18 @@ class RedisRegistry:
             yield
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. Watchers of one service share one follower."""
+        """Yield a service's registrations whenever they change. Watchers of the same service share one reader."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """See `Registry.services`. Raises RpcError UNAVAILABLE."""
+        """Return the names of all registered services, or raise `RpcError` with `UNAVAILABLE`."""
         try:
             return await self._server.services()
         except StoreUnavailable as error:
             raise RpcError(Code.UNAVAILABLE, str(error)) from error
 
     async def close(self) -> None:
-        """See `Registry.close`. Registrations are removed if Redis can be reached."""
+        """Close the registry, removing this process's registrations if Redis is reachable."""
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
         self._hub.close()
@@ -167,7 +169,7 @@ class RedisRegistry:
             self._sentinel_tasks = self._server.follow_sentinels(self._failed_over, new_rng())
 
     def _failed_over(self) -> None:
-        """Subscribe and read at the new primary, and restore registrations that only the old one received."""
+        """Resubscribe and read from the new primary, and restore registrations that only reached the old one."""
         if self._hub.closed:
             return
         if self._listening is not None:
@@ -217,7 +219,10 @@ class RedisRegistry:
         task.add_done_callback(self._ending.discard)
 
     async def _listen(self, rng: random.Random) -> None:
-        """Wake the follower of each changed service. Without the channel changes arrive later: followers also poll."""
+        """Wake the follower of each changed service.
+
+        If the subscription fails, followers still see changes by polling.
+        """
         from rpcfw.registry.redis.errors import PermissionMissing
 
         backoff = Backoff(rng)
@@ -235,11 +240,11 @@ class RedisRegistry:
                 )
             except StoreUnavailable as error:
                 log.debug("the subscription to changes ended: %s", error)
-                self._wake()  # they find out whether Redis can be reached
+                self._wake()  # the followers check whether Redis is reachable
             await asyncio.sleep(backoff.next_s())
 
     def _wake(self, service: str = "") -> None:
-        """Make the follower of a service read now, or all followers."""
+        """Trigger an immediate read for one service, or for all services."""
         for watched, (follower, _) in self._followers.items():
             if service in ("", watched):
                 follower.wake()

@@ -1,8 +1,8 @@
-"""Makes redis-py's client from the URL of a registry: for one server, or for the primary that Sentinels know.
+"""Creates redis-py clients from a registry URL, for a single server or a Sentinel-managed primary.
 
-redis-py does the login, TLS and the search for the primary. The settings here make two things sure in each of its
-versions: the name in the server's certificate is verified, and no Sentinel uses up the time of a request. Source:
-Redis's "Sentinel client spec".
+redis-py handles authentication, TLS and primary discovery. The settings here ensure, for all redis-py versions, that
+the certificate's host name is verified and that one Sentinel cannot use up the whole request timeout. See "Sentinel
+client spec" in the Redis documentation.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _OF_SENTINELS = frozenset({"sentinel", "sentinel_user", "sentinel_password"})
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Clients:
-    """A client of the primary, and one for each Sentinel."""
+    """The clients for the primary and for each Sentinel."""
 
     name: str
     """The server's address, for messages."""
@@ -39,23 +39,26 @@ class Clients:
     """Asks the Sentinels for the address of the primary."""
 
     async def close(self) -> None:
-        """Close all connections. May be called again."""
+        """Close all connections. Safe to call more than once."""
         for client in (self.redis, *self.sentinels):
             with contextlib.suppress(RedisError, OSError):
                 await client.aclose()
 
 
 def open_clients(url: str, timeout_s: float) -> Clients:
-    """Make the clients for a URL of `RedisRegistry`. They connect when they are first used. Raises ValueError.
+    """Create the clients for a registry URL. They connect on first use.
 
     Args:
-        url: see `RedisRegistry`.
-        timeout_s: timeout of a request, including the search for the primary.
+        url: The URL, as described in `RedisRegistry`.
+        timeout_s: The request timeout, including primary discovery.
+
+    Raises:
+        ValueError: If the URL is invalid.
     """
     parts = split_url(url)
     query = dict(parse_qsl(parts.query, keep_blank_values=True))
     options: dict[str, Any] = {
-        # The caller has the timeout: redis-py uses asyncio.wait_for, which loses cancellations before Python 3.12.
+        # The caller enforces the timeout. redis-py uses asyncio.wait_for, which loses cancellations before Python 3.12.
         "socket_timeout": None,
         "socket_connect_timeout": timeout_s,
         "retry": Retry(NoBackoff(), 0),
@@ -79,7 +82,7 @@ def _by_sentinels(
     tls = {name: value for name, value in of_primary.items() if name.startswith("ssl_")}
     if parts.scheme == "rediss":
         tls["ssl"] = True
-    # So that one silent Sentinel leaves time for the others and for the primary.
+    # Split the timeout, so that an unresponsive Sentinel leaves time for the others and the primary.
     share_s = timeout_s / (len(sentinels) + 1)
     found = Sentinel(
         sentinels,

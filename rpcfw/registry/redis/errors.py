@@ -1,4 +1,4 @@
-"""Errors of Redis and of the connection to it, as sentences that say how to fix them."""
+"""Translates Redis errors and connection errors into actionable messages."""
 
 from __future__ import annotations
 
@@ -28,23 +28,23 @@ _CHANNEL = re.compile(r"\b(access|publish)\b.*\bchannel")
 
 
 class PermissionMissing(StoreUnavailable):
-    """The user lacks a permission. The message says which one and how to grant it."""
+    """Raised when the Redis user lacks a permission. The message explains how to grant it."""
 
 
 def is_read_only(error: Exception) -> bool:
-    """Whether a replica refused a write. Before Redis 7 a script's error has no code, only this text."""
+    """Return whether a replica rejected a write. Before Redis 7, script errors can only be identified by their text."""
     return isinstance(error, ReadOnlyError) or "READONLY" in str(error)
 
 
 def unavailable(name: str, prefix: str, error: RedisError | OSError) -> StoreUnavailable:
-    """The exception for an error of the server `name`, whose keys begin with `prefix`."""
+    """Create the exception for an error from the server `name`. The key prefix is used in permission hints."""
     if isinstance(error, NoPermissionError) or _IN_SCRIPT.search(str(error)):
         return forbidden(name, prefix, str(error))
     return StoreUnavailable(f"redis at {name}{_trouble(error)}")
 
 
 def forbidden(name: str, prefix: str, said: str) -> PermissionMissing:
-    """The exception for a missing permission: for commands, for the channel or for keys, by Redis's text."""
+    """Create the exception for a missing command, channel or key permission, based on the Redis error message."""
     if _COMMAND.search(said):
         missing, rule = "commands", COMMANDS
     elif _CHANNEL.search(said):
@@ -59,7 +59,7 @@ def forbidden(name: str, prefix: str, said: str) -> PermissionMissing:
 
 def _trouble(error: RedisError | OSError) -> str:
     if isinstance(error, MasterNotFoundError):
-        # After the name, the text has the error of each Sentinel with the repr of its client, which is removed.
+        # The message lists each Sentinel's error with the repr of its client. Strip the reprs.
         said = re.sub(r"<redis\..*?\)> - ", "", str(error))
         return f": {said[0].lower()}{said[1:]}; check the name (SENTINEL MASTERS) and that the Sentinels run there"
     if is_read_only(error):

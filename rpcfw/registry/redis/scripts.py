@@ -1,10 +1,13 @@
-"""The format of registrations in Redis, and the four Lua scripts that read and change them atomically.
+"""The Redis key layout, and the Lua scripts that read and update it atomically.
 
-``prefix:entries:service`` is a hash from address to ``owner json``. ``prefix:expiries:service`` is a sorted set of
-addresses by the end of their leases, ``prefix:services`` one of services by the latest such end. All times are the
-server's own TIME in milliseconds, so clients' clocks do not matter, and all keys expire with their content. Redis does
-not reliably notify of an expiry, so watchers read these times to know when to read again. ``prefix:epoch`` changes when
-Redis has lost all data, so that a watcher can tell lost registrations from removed ones.
+- `prefix:entries:service` is a hash that maps each address to `owner json`.
+- `prefix:expiries:service` is a sorted set of addresses, scored by lease expiry.
+- `prefix:services` is a sorted set of services, scored by their latest lease expiry.
+- `prefix:epoch` changes when Redis loses all data, so that watchers can distinguish lost registrations from removed
+  ones.
+
+All times come from the server's TIME command, in milliseconds, so client clocks do not matter. Keys expire along with
+their content. Redis expiry notifications are unreliable, so watchers use the expiry times to schedule their next read.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ local function tell()
   return 'OK'
 end
 """
-"""Without permission to publish, the script still does the rest, as watchers also read periodically."""
+"""A failed PUBLISH does not abort the script, because watchers also poll."""
 
 PUT = f"""{_NOW}{_SETTLE}{_TELL}
 local address, owner, value = ARGV[1], ARGV[2], ARGV[2] .. ' ' .. ARGV[5]
@@ -101,16 +104,16 @@ return redis.call('ZRANGEBYSCORE', KEYS[1], '(' .. whole(now), '+inf', 'LIMIT', 
 
 
 def keys_of(prefix: str, service: str) -> tuple[str, str, str, str]:
-    """The keys of a service's entries and expiries, of the set of services, and of the epoch."""
+    """Return the keys for a service's entries, its expiry times, the set of services, and the epoch."""
     entries, expiries = f"{prefix}:entries:{service}", f"{prefix}:expiries:{service}"
     return entries, expiries, services_of(prefix), f"{prefix}:epoch"
 
 
 def services_of(prefix: str) -> str:
-    """The key of the set of all services."""
+    """Return the key of the set of all services."""
     return f"{prefix}:services"
 
 
 def channel_of(prefix: str) -> str:
-    """The channel on which the names of changed services are published."""
+    """Return the channel on which the names of changed services are published."""
     return f"{prefix}:changes"

@@ -1,7 +1,7 @@
-"""The connection of a registry to Redis: scripts, the subscription to changes, and the `LeaseStore`.
+"""The registry's connection to Redis: script execution, change subscriptions and the `LeaseStore`.
 
-Every failure is a `StoreUnavailable` whose message says where and why. Needs redis-py, whose own retries are off: the
-callers decide when to try again.
+Every failure raises `StoreUnavailable` with the server and the cause. Requires redis-py, whose own retries are disabled
+because the callers handle them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 MAX_SERVICES = 20_000
 SILENCE_S = 5.0
-"""After this time without a change the server is pinged, and has as long again to answer."""
+"""Idle time before the server is pinged. This is also the timeout for the ping."""
 _AT_ONCE = 4
 """Maximum concurrent requests; each has a connection."""
 _OWNER_BITS = 64
@@ -34,12 +34,12 @@ _FAILOVERS = "+switch-master"
 
 
 class RedisServer:
-    """One Redis server, or the primary of several. The first request connects.
+    """A connection to a Redis server or a Sentinel-managed primary, opened on first use.
 
     Args:
-        url: see `RedisRegistry`.
-        prefix: the beginning of all keys.
-        timeout_s: timeout of one request.
+        url: The URL, as described in `RedisRegistry`.
+        prefix: The prefix for all keys.
+        timeout_s: The timeout for one request.
     """
 
     def __init__(self, url: str, *, prefix: str, timeout_s: float) -> None:
@@ -52,7 +52,7 @@ class RedisServer:
         self._failovers = 0
 
     async def run(self, script: str, keys: tuple[str, ...], *arguments: str | bytes) -> Any:
-        """Run an idempotent script, and repeat it if the primary changed meanwhile. Raises `StoreUnavailable`."""
+        """Run an idempotent script, retrying if a failover happened meanwhile. Raise `StoreUnavailable` on failure."""
         async with self._turn:
             with self._translated():
                 async with asyncio.timeout(self._timeout_s):
@@ -75,13 +75,14 @@ class RedisServer:
         await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
 
     def refusal(self, said: bytes) -> str:
-        """The message for a missing permission that a script has returned."""
+        """Return the message for a permission error reported by a script."""
         return str(forbidden(self._clients.name, self._prefix, said.decode(errors="replace")))
 
     async def read(self, service: str) -> tuple[str, list[tuple[str, bytes, float]]]:
-        """The epoch, which is empty when Redis has no registrations, and the entries of a service.
+        """Return the epoch and a service's entries, or raise `StoreUnavailable`.
 
-        An entry is the address, the JSON, and the seconds left of the lease. Raises `StoreUnavailable`.
+        The epoch is empty if Redis has no registrations. Each entry is a tuple of address, JSON and remaining lease
+        time in seconds.
         """
         limit, longest = str(MAX_REGISTRATIONS + 1), str(MAX_REGISTRATION_BYTES + 100)
         epoch, *flat = await self.run(READ, keys_of(self._prefix, service), limit, longest)
@@ -92,21 +93,21 @@ class RedisServer:
         ]
 
     async def services(self) -> frozenset[str]:
-        """The services that have registrations. Raises `StoreUnavailable`."""
+        """Return the names of all registered services, or raise `StoreUnavailable`."""
         names = await self.run(SERVICES, (services_of(self._prefix),), str(MAX_SERVICES))
         return frozenset(name.decode(errors="replace") for name in names)
 
     def changes(self) -> contextlib.AbstractAsyncContextManager[Changes]:
-        """The changes that servers publish from now on. Raises `StoreUnavailable`, also inside the block."""
+        """Subscribe to changes. `StoreUnavailable` may be raised on entry or inside the block."""
         return self._subscription(self._clients.redis, channel_of(self._prefix))
 
     def follow_sentinels(
         self, failed_over: Callable[[], None], rng: random.Random
     ) -> list[asyncio.Task[None]]:
-        """Start one task for each Sentinel, which moves to a new primary and then calls `failed_over`.
+        """Start one task per Sentinel that switches to a new primary and then calls `failed_over`.
 
-        After a planned failover, the old primary keeps its connections and accepts writes for about ten seconds, so no
-        error reveals the change.
+        After a planned failover, the old primary keeps its connections and accepts writes for about ten seconds, so the
+        change cannot be detected from errors.
         """
         return [
             asyncio.create_task(
@@ -153,7 +154,7 @@ class RedisServer:
                 await cast(Any, pubsub).aclose()
 
     async def close(self) -> None:
-        """Close all connections. May be called again."""
+        """Close all connections. Safe to call more than once."""
         await self._clients.close()
 
     @contextlib.contextmanager
@@ -193,9 +194,9 @@ class Changes:
 
 
 class RedisLeaseStore:
-    """The `LeaseStore` for Redis. Each registration has a lease of its own.
+    """The `LeaseStore` for Redis. Each registration has its own lease.
 
-    `report` is called with the reason why changes cannot be published, and with an empty text when they can.
+    `report` is called with an error message if changes cannot be published, and with an empty string otherwise.
     """
 
     def __init__(
@@ -238,7 +239,7 @@ class RedisLeaseStore:
         self._report_publishing(await self._server.run(PUT, keys, *arguments))
 
     def _report_publishing(self, told: bytes | None) -> None:
-        """Report whether a script could publish a change; None when there was no change."""
+        """Report whether a script published its change. The script's result is `None` if nothing changed."""
         if told is not None:
             self._report("" if told == _PUBLISHED else self._server.refusal(told))
 

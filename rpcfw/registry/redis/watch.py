@@ -1,7 +1,7 @@
-"""Follows the registrations of one service in Redis. It reads them after each published change and each expired lease.
+"""Watches one service's registrations in Redis, reading them after each published change or lease expiry.
 
-Published changes only make it read sooner: nothing is lost with a message. If Redis has lost its data, by a restart or
-a flush, known registrations are kept for the length of a lease, so that servers can register again. The same holds for
+Notifications only trigger an earlier read, so a lost message is harmless. If Redis loses its data in a restart or a
+flush, known registrations are kept for one lease period to give servers time to register again. This also applies to
 leases that expired during an outage or a failover.
 """
 
@@ -23,18 +23,18 @@ log = get_logger("rpcfw.registry")
 READ_S = 10.0
 """The longest time between two reads."""
 _GAP_S = 0.05
-"""The shortest time between two reads: when a hundred servers start at once, a few reads are enough."""
+"""Minimum time between reads, so that many servers starting at once cause only a few reads."""
 _AFTER_EXPIRY_S = 0.02
 
 
 class RedisFollower:
-    """Follows one service and publishes each change.
+    """Watches one service and publishes each change.
 
     Args:
-        server: the connection to Redis.
-        service: its name.
-        grace_s: how long registrations are kept after Redis has lost its data.
-        publish: called with all registrations after each read.
+        server: The connection to Redis.
+        service: The service name.
+        grace_s: How long to keep registrations after Redis has lost its data.
+        publish: Called with all registrations after each read.
     """
 
     def __init__(
@@ -52,25 +52,25 @@ class RedisFollower:
         self._entries = EntryReader("redis")
         self._epoch = ""
         self._known: dict[str, tuple[Registration, float]] = {}
-        """By address: the registration, and when its lease ends according to the last read."""
+        """Maps each address to its registration and its lease expiry as of the last read."""
         self._lost: dict[str, tuple[Registration, float]] = {}
-        """Registrations from before a loss of data or a long outage, and until when they are kept."""
+        """Registrations kept after a data loss or a long outage, with the end of their grace period."""
         self._back_at: float | None = -math.inf
-        """When Redis answered again after the last outage; None during an outage."""
+        """The time at which Redis recovered from the last outage, or `None` during an outage."""
         self._woken = asyncio.Event()
         self._fault = ""
 
     def wake(self) -> None:
-        """Read now: something has changed, or may have."""
+        """Trigger an immediate read."""
         self._woken.set()
 
     def failed_over(self) -> None:
-        """Read from the new primary now, and allow servers one lease to find it too."""
+        """Read from the new primary immediately, and give servers one lease period to find it."""
         self._back_at = None
         self.wake()
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
-        """Follow until cancelled. `report` is called with each problem, and with an empty text when it is over."""
+        """Watch until cancelled. `report` is called with each error message, and with an empty string on recovery."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(rng)
         while True:
@@ -100,7 +100,7 @@ class RedisFollower:
                     await self._woken.wait()
 
     def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
-        """Publish what was read, together with recently lost registrations."""
+        """Publish the entries that were read, together with recently lost registrations."""
         if self._back_at is None:
             self._back_at = now
         if self._epoch and epoch != self._epoch:

@@ -1,8 +1,7 @@
-"""`ZeroconfRegistry`: servers and clients find each other by multicast DNS, without a registry server.
+"""Service discovery through multicast DNS, without a registry server.
 
-It joins an announcer, a cache of what others announce, and a hub for the watchers. By default it uses the loopback
-interface alone; a network has to be named. Anybody on that network can announce anything, so use TLS to know who a
-server is.
+The registry combines an announcer, a cache of received announcements and a snapshot hub. It only uses the loopback
+interface unless you specify another. Anyone on the network can send announcements, so use TLS to verify servers.
 """
 
 from __future__ import annotations
@@ -37,34 +36,34 @@ log = get_logger("rpcfw.registry")
 
 TTL_S = 15.0
 SETTLING_S = 1.0
-"""How long after the first query a service without answers is known to have no servers."""
+"""Time after the first query at which a service without responses is assumed to have no servers."""
 _ROUND_S = 0.08
 _ROUNDS = 3
-"""Answers come at once. So when a round brings no new server, after this number of rounds, all have answered."""
+"""Minimum number of query rounds. After that, discovery is complete once a round finds no new server."""
 _SECOND_QUERY_S = 2.0
 _QUERY_INTERVAL_S = 30.0
-"""Servers announce themselves periodically; a query in this interval shows whether multicast works."""
+"""Interval between queries that check whether multicast works. Servers also announce themselves periodically."""
 _GAP_S = 0.05
-"""The shortest time between two snapshots, so that many changes make few snapshots."""
+"""Minimum time between snapshots, so that bursts of changes are combined."""
 _SHORTEST_WAIT_S = 0.02
 _OPTIONS = frozenset({"ttl_s", "timeout_s", "group"})
 
 
 class ZeroconfRegistry:
-    """Registers and finds servers on this host, or on a network.
-
-    Attributes:
-        problem: why multicast does not work, as a sentence with the fix; empty while it works.
+    """A registry that uses multicast DNS to find servers on this host or the local network.
 
     Args:
-        interface: an address of this host on the network to use, or ``all``.
-        group: servers and clients only see others of the same group.
-        ttl_s: whole seconds after which a dead server is removed, 1 to 120. A server announces itself three times in
-            that time. Heartbeats notice its death sooner.
-        timeout_s: how long `register` and `services` wait, in seconds.
+        interface: The local IP address of the interface to use, or `all`.
+        group: A name that isolates servers and clients from those in other groups.
+        ttl_s: How long a registration remains after its server dies, in whole seconds from 1 to 120. Servers announce
+            themselves three times per period. Heartbeats detect a dead server sooner.
+        timeout_s: The timeout for `register()` and `services()`, in seconds.
+
+    Attributes:
+        problem: The current multicast error, or an empty string.
 
     Raises:
-        ValueError: an interface or time cannot be used.
+        ValueError: If the interface, group or TTL is invalid.
     """
 
     def __init__(
@@ -101,9 +100,13 @@ class ZeroconfRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> ZeroconfRegistry:
-        """Read ``zeroconf://`` for loopback, ``zeroconf://all``, or ``zeroconf://10.0.0.5?group=test&ttl_s=15``.
+        """Create a registry from a URL like `zeroconf://`, `zeroconf://all` or
+        `zeroconf://10.0.0.5?group=test&ttl_s=15`.
 
-        Raises ValueError that names what is wrong.
+        Without a host, the loopback interface is used.
+
+        Raises:
+            ValueError: If the URL is invalid.
         """
         parts, options = split_options(url, "zeroconf", _OPTIONS)
         if parts.path.strip("/") or parts.port is not None or "@" in parts.netloc:
@@ -116,10 +119,13 @@ class ZeroconfRegistry:
         )
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """See `Registry.register`. Returns once this process has received its own announcement.
+        """Announce a service for the duration of an `async with` block.
 
-        A host name is resolved here and announced as addresses. Raises RpcError INVALID_ARGUMENT for a registration
-        that is too long for DNS.
+        Entering the block waits until this process receives its own announcement. Host names are resolved locally and
+        announced as addresses.
+
+        Raises:
+            RpcError: `INVALID_ARGUMENT` if the registration is too large for DNS.
         """
         if self._lease_keeper is None:
             rng = new_rng()
@@ -142,14 +148,18 @@ class ZeroconfRegistry:
         return self._lease_keeper.register(registration)
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. The first snapshot is complete: it comes when all servers have had time to answer.
+        """Yield a service's registrations whenever they change.
 
-        That is a quarter of a second after the first query, or `SETTLING_S` when nobody offers the service.
+        The first snapshot is delayed until all servers have had time to respond. This takes about 0.25 seconds after
+        the first query, or `SETTLING_S` if no server provides the service.
         """
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """See `Registry.services`. The first call waits for answers. Raises RpcError UNAVAILABLE."""
+        """Return the names of all services, or raise `RpcError` with `UNAVAILABLE`.
+
+        The first call waits for responses.
+        """
         self._cache.expire(asyncio.get_running_loop().time())
         self._start_queries()
         try:
@@ -162,7 +172,7 @@ class ZeroconfRegistry:
         return self._cache.services()
 
     async def close(self) -> None:
-        """See `Registry.close`. Announces the end of all registrations."""
+        """Withdraw this process's registrations and close the registry."""
         self._closed = True
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
@@ -184,7 +194,7 @@ class ZeroconfRegistry:
             self._announcer.listen()
 
     def _overrun(self) -> None:
-        """Packets were dropped because there were too many. Healthy servers may have sent some of them."""
+        """Suspend expiry after rate limiting has dropped packets, which may have come from healthy servers."""
         now = asyncio.get_running_loop().time()
         if now - self._overrun_at >= LONGEST_TTL_S:
             log.warning("multicast DNS on %s: too many packets, some are dropped", self._network.interface)
@@ -194,7 +204,7 @@ class ZeroconfRegistry:
             self._announcer.overrun = True
 
     def _publish(self, services: set[str]) -> None:
-        """Publish changed services: at once, but at most every `_GAP_S`."""
+        """Publish the changed services as soon as possible, but at most once per `_GAP_S`."""
         self._changed |= services.intersection(self._hub.watched())
         if self._changed and self._publishing is None:
             self._publishing = asyncio.get_running_loop().call_at(self._published_at + _GAP_S, self._flush)
@@ -236,7 +246,7 @@ class ZeroconfRegistry:
             await self._expire_until(loop.time() + next(waits_s, _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)))
 
     async def _settle(self) -> None:
-        """Wait until all servers have answered. Query again at growing intervals, as packets get lost."""
+        """Wait until all servers have responded, resending the query at increasing intervals in case of packet loss."""
         loop = asyncio.get_running_loop()
         until = loop.time() + SETTLING_S
         waited = 0
@@ -253,7 +263,7 @@ class ZeroconfRegistry:
         self._publish(set(self._hub.watched()))
 
     async def _query(self) -> None:
-        """Query for servers. Raises `StoreUnavailable` if not even this process receives the query."""
+        """Query for servers. Raise `StoreUnavailable` if this process does not receive its own query."""
         await self._network.open()
         loop = asyncio.get_running_loop()
         for _ in range(3):

@@ -1,6 +1,6 @@
-"""The `LeaseStore` of one process on the network: announces its registrations periodically, and says when they end.
+"""The `LeaseStore` for multicast DNS, which announces registrations periodically and withdraws them.
 
-To find out whether multicast works, it checks that this process receives its own announcements.
+It verifies that multicast works by checking that this process receives its own announcements.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rpcfw.registry.zeroconf.network import MulticastNetwork
 from rpcfw.registry.zeroconf.records import TYPE, label_of, txt_of
 
 ECHO_S = 0.25
-"""Our own announcements arrive within this time, or not at all."""
+"""Timeout for receiving our own announcement."""
 _ATTEMPTS = 4
 _AT_ONCE = 50
 """Announcements sent before a pause."""
@@ -30,14 +30,14 @@ LastAnnouncement = tuple[bytes, float] | None
 
 
 class Announcer:
-    """Announces registrations.
+    """Announces registrations over multicast DNS.
 
     Args:
-        network: sends and receives.
-        group: the group to announce in.
-        owner: identifies this process.
-        ttl_s: others remove a registration this long after its last announcement.
-        last_announcement: gives the TXT last received under a label, and when it expires.
+        network: The multicast connection.
+        group: The group to announce in.
+        owner: A unique ID for this process.
+        ttl_s: How long a registration remains valid after its last announcement.
+        last_announcement: Returns the last TXT record received for a label, and its expiry time.
     """
 
     def __init__(
@@ -57,10 +57,10 @@ class Announcer:
         self._infos: dict[str, ServiceInfo] = {}
         self._updated = asyncio.Event()
         self.overrun = False
-        """Packets were dropped since the last renewal, so a missing announcement proves nothing."""
+        """Whether packets were dropped since the last renewal. If so, a missing announcement is not an error."""
 
     def listen(self) -> None:
-        """An announcement was received."""
+        """Wake the tasks that are waiting for an announcement to be received."""
         self._updated.set()
 
     async def put(self, registration: Registration) -> None:
@@ -71,14 +71,14 @@ class Announcer:
         await self._announce(info)
 
     async def remove(self, registration: Registration) -> None:
-        """See `LeaseStore.remove`. Sent twice, since nobody acknowledges it."""
+        """Withdraw a registration. The message is sent twice because it is not acknowledged."""
         info = self._infos.pop(registration.key, None)
         if info is not None:
             self._network.retract(info)
             self._network.retract(info)
 
     async def renew(self, registrations: Collection[Registration]) -> list[str]:
-        """See `LeaseStore.renew`. Receiving the last announcement shows that multicast works."""
+        """Announce the registrations again. Receiving the last announcement confirms that multicast works."""
         self.overrun = False
         await self._network.open()
         infos = [
@@ -109,7 +109,7 @@ class Announcer:
         )
 
     async def _announce(self, info: ServiceInfo) -> None:
-        """Announce until we receive it. Raises `StoreUnavailable` and closes the sockets, which may be stale."""
+        """Send an announcement until it is received. On failure, close the sockets and raise `StoreUnavailable`."""
         label = info.name.removesuffix(f".{TYPE}")
         before = self._last_announcement(label)
         for _ in range(_ATTEMPTS):

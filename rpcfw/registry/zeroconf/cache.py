@@ -1,7 +1,7 @@
-"""The registrations that others announce on the network. They expire unless they are announced again.
+"""A cache of registrations received from the network. Entries expire unless they are announced again.
 
-No I/O and no clock: the content of packets and ``now`` are passed in. Anybody on the network can send anything (RFC
-6762, section 21), so everything is bounded. At the limits new registrations are ignored, and known ones stay.
+The caller passes in the packet contents and the time. Announcements are untrusted (RFC 6762, section 21), so all sizes
+are limited. When a limit is reached, existing registrations are kept and new ones are ignored.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ log = get_logger("rpcfw.registry")
 MAX_OF_A_SERVICE = 1000
 MAX_IN_ALL = 4000
 MAX_INCOMPLETE = 500
-"""Registrations that lack some of their records. At the limit the oldest is dropped."""
+"""Maximum number of registrations with missing records. The oldest is evicted first."""
 MAX_ADDRESSES = 8
 LONGEST_TTL_S = 120.0
 SHORTEST_TTL_S = 1.0
@@ -35,11 +35,11 @@ class _Entry:
 
 
 class RegistrationCache:
-    """The known registrations.
+    """The registrations received from the network.
 
     Args:
-        group: announcements of other groups are ignored.
-        credible: whether an address can belong to a server on this network.
+        group: The group to accept announcements from.
+        credible: A predicate for addresses that are valid for a server on this network.
     """
 
     def __init__(self, group: str, credible: Callable[[Address], bool]) -> None:
@@ -53,10 +53,10 @@ class RegistrationCache:
         self._sequence = 0
         self._frozen_until = 0.0
 
-    # ------------------------------------------------------------------------------------ what is known
+    # Queries
 
     def of(self, service: str) -> frozenset[Registration]:
-        """The registrations of a service. Of several with the same key, the server that started last counts."""
+        """Return a service's registrations. If several have the same key, the most recently started server wins."""
         chosen: dict[str, _Entry] = {}
         for label in self._labels.get(service, ()):
             entry = self._entries[label]
@@ -66,16 +66,16 @@ class RegistrationCache:
         return frozenset(entry.registration for entry in chosen.values())
 
     def services(self) -> frozenset[str]:
-        """The services that have registrations."""
+        """Return the names of all services that have registrations."""
         return frozenset(self._labels)
 
     def last_announcement(self, label: str) -> tuple[bytes, float] | None:
-        """The TXT last received under a label, and when it expires; None when the label is not known."""
+        """Return the last TXT record received for a label and its expiry time, or `None` if the label is unknown."""
         entry = self._entries.get(label)
         return None if entry is None else (entry.parts.txt or b"", entry.until)
 
     def left_s(self, now: float) -> dict[str, float]:
-        """The known labels, and the seconds until each expires."""
+        """Return the seconds until expiry for each known label."""
         return {label: entry.until - now for label, entry in self._entries.items()}
 
     def __len__(self) -> int:
@@ -84,7 +84,7 @@ class RegistrationCache:
     # ------------------------------------------------------------------------------------ updates
 
     def update(self, announcements: Mapping[str, Announcement], now: float) -> set[str]:
-        """Take over the content of a packet, by label. Gives the services that have changed."""
+        """Apply a packet's announcements, keyed by label, and return the services that changed."""
         changed: set[str] = set()
         for label, announcement in announcements.items():
             if announcement.goodbye:
@@ -169,11 +169,11 @@ class RegistrationCache:
     # ------------------------------------------------------------------------------------ expiry
 
     def freeze(self, until: float) -> None:
-        """Let nothing expire before this time: packets are being dropped, perhaps announcements too."""
+        """Suspend expiry until the given time, because announcements may have been dropped."""
         self._frozen_until = max(self._frozen_until, until)
 
     def expire(self, now: float) -> set[str]:
-        """Remove expired registrations. Gives the services that have changed."""
+        """Remove expired registrations and return the services that changed."""
         if now < self._frozen_until:
             return set()
         changed: set[str] = set()
@@ -182,7 +182,7 @@ class RegistrationCache:
         return changed
 
     def next_expiry(self) -> float | None:
-        """When the next registration expires; None when there is none."""
+        """Return the time of the next expiry, or `None` if the cache is empty."""
         if not self._entries:
             return None
         return max(min(entry.until for entry in self._entries.values()), self._frozen_until)

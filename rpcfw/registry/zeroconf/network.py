@@ -1,8 +1,8 @@
-"""Multicast DNS on the running loop, by python-zeroconf's sockets, codec and responder, behind a packet filter.
+"""Multicast DNS on the running event loop, using python-zeroconf behind a packet filter.
 
-The filter accepts packets from the chosen networks that concern our service type, up to a size and a rate. Queries go
-to the library, which answers them. Responses are decoded here and handed to a `RegistrationCache`; they never enter the
-library's own cache, which has no bounds. No thread is started.
+The filter accepts packets for our service type from the selected networks, and limits their size and rate. Queries are
+passed to the library, which answers them. Responses are decoded here and go to a `RegistrationCache`, bypassing the
+library's unbounded cache. No threads are started.
 """
 
 # zeroconf has its DNS classes at the top, but not in its __all__, which type checkers go by.
@@ -48,12 +48,12 @@ IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class MulticastNetwork:
-    """Sends and receives on one interface, or on all.
+    """A multicast DNS connection on one interface or on all interfaces.
 
     Args:
-        interface: an address of this host, or ``all``.
-        received: called with the content of each response.
-        overrun: called when packets were dropped because there were too many.
+        interface: A local IP address, or `all`.
+        received: Called with the announcements in each response.
+        overrun: Called when the rate limit drops a packet.
     """
 
     def __init__(self, interface: str, received: Received, overrun: Callable[[], None]) -> None:
@@ -71,11 +71,11 @@ class MulticastNetwork:
 
     @property
     def no_echo(self) -> str:
-        """The message for when this process does not receive its own packets."""
+        """The error message to use if this process does not receive its own packets."""
         return f"multicast DNS on {self.interface} does not work: packets that are sent there do not arrive; {_FIX}"
 
     async def open(self) -> None:
-        """Open the sockets if they are closed. Raises `StoreUnavailable` with the reason and the fix."""
+        """Open the sockets if they are closed, or raise `StoreUnavailable`."""
         async with self._opening:
             if self._zeroconf is not None:
                 return
@@ -112,7 +112,7 @@ class MulticastNetwork:
             ) from error
 
     async def close(self) -> None:
-        """Close the sockets. May be called again, and followed by `open`."""
+        """Close the sockets. Safe to call more than once. They can be reopened with `open()`."""
         async with self._opening:
             self._querier.close()
             opened, self._zeroconf = self._zeroconf, None
@@ -123,13 +123,13 @@ class MulticastNetwork:
     # ------------------------------------------------------------------------------------ sending
 
     def announce(self, info: ServiceInfo) -> None:
-        """Announce a registration and answer queries for it from now on, in place of any other with its name."""
+        """Announce a registration and start answering queries for it, replacing any with the same name."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_update(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
 
     def retract(self, info: ServiceInfo) -> None:
-        """Announce the end of a registration."""
+        """Withdraw a registration."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_remove(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
@@ -148,7 +148,7 @@ class MulticastNetwork:
     def send(self, out: DNSOutgoing) -> None:
         """Send a message."""
         if self._zeroconf is not None:
-            with contextlib.suppress(OSError):  # a lost packet is noticed by its missing answer
+            with contextlib.suppress(OSError):  # treat as packet loss
                 self._zeroconf.zeroconf.async_send(out)
 
     # ------------------------------------------------------------------------------------ receiving
@@ -190,7 +190,7 @@ class MulticastNetwork:
 
 
 def _nothing() -> None:
-    """Stands for an answer where no queries are expected."""
+    """Do nothing. Used as the `answer` callback on sockets that receive no queries."""
 
 
 class _PacketFilter(asyncio.DatagramProtocol):
@@ -201,15 +201,15 @@ class _PacketFilter(asyncio.DatagramProtocol):
         self._inner = inner
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        """One packet."""
+        """Pass a received packet through the filter."""
         self._network.receive(data, str(addr[0]), lambda: self._inner.datagram_received(data, addr))
 
     def error_received(self, exc: Exception) -> None:
-        """Ignore it: a lost packet is noticed by its missing answer."""
+        """Ignore socket errors, which are treated as packet loss."""
 
 
 def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
-    """The content of a response about registrations, by label."""
+    """Extract the announcements from a response, keyed by label."""
     announcements: dict[str, Announcement] = {}
     for record in message.answers():
         if isinstance(record, DNSPointer):
@@ -237,7 +237,7 @@ def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
 
 
 def networks_of(interface: str) -> tuple[IpNetwork, ...]:
-    """The networks to accept packets from: that of an address of this host, or all networks of this host."""
+    """Return the networks to accept packets from: the network of one local address, or all local networks."""
     import ifaddr
 
     networks: list[IpNetwork] = []
@@ -250,7 +250,7 @@ def networks_of(interface: str) -> tuple[IpNetwork, ...]:
 
 
 def checked(interface: str) -> str:
-    """Check an interface: ``all`` or an IP address. Raises ValueError."""
+    """Return the normalized interface, or raise `ValueError` if it is neither `all` nor an IP address."""
     if interface == ALL:
         return interface
     try:
@@ -266,14 +266,14 @@ def checked(interface: str) -> str:
 
 
 def credible(interface: str) -> Callable[[Address], bool]:
-    """A check whether an address can belong to a server. Loopback addresses are only accepted on loopback."""
+    """Return a predicate for valid server addresses. Loopback addresses are only valid on the loopback interface."""
     on_loopback = interface != ALL and ipaddress.ip_address(interface).is_loopback
 
     def is_credible(address: Address) -> bool:
         if address.is_unspecified or address.is_multicast or address.is_reserved:
             return False
         if address.version == 6 and address.is_link_local:
-            return False  # it is useless without its interface
+            return False  # unusable without a scope ID
         return on_loopback or not address.is_loopback
 
     return is_credible

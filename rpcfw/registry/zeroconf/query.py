@@ -1,9 +1,10 @@
-"""One-shot queries of multicast DNS, which are sent to all and answered at once, to the sender alone.
+"""One-shot multicast DNS queries, which responders answer immediately by unicast.
 
-A responder multicasts its records at most once a second, so a client that starts right after another would wait. A
-query from a port other than 5353 is answered at once, to that port. The answers are decoded in `network`.
-Source: RFC 6762, sections 5.1 (one-shot queries), 6 (a second between multicasts), 6.7 (legacy unicast responses) and
-7.1 (known answers).
+A responder multicasts its records at most once per second, which would delay a client that starts just after another. A
+query from a port other than 5353 gets an immediate response to that port. Responses are decoded in `network`.
+
+See RFC 6762, sections 5.1 (one-shot queries), 6 (multicast rate limit), 6.7 (legacy unicast responses) and 7.1 (known
+answers).
 """
 
 # zeroconf has its DNS classes at the top, but not in its __all__, which type checkers go by.
@@ -44,19 +45,19 @@ _TYPE_PTR, _CLASS_IN = 12, 1
 _REMEMBERED = 8
 """The number of recent queries whose answers are accepted."""
 _MAX_KNOWN = 40
-"""Labels that fit into one packet with the query. After a second packet, responders would wait for a third."""
+"""Maximum known answers that fit in one query packet. Responders delay their answer to a multi-packet query."""
 _RECEIVE_BUFFER_BYTES = 1 << 20
-"""Large, since all servers answer at once."""
+"""The buffer is large because all servers respond at once."""
 
 Answered = Callable[[bytes, str], None]
 
 
 class OneShotQuerier:
-    """Sends one-shot queries, from one socket for each interface.
+    """Sends one-shot queries, using one socket per interface.
 
     Args:
-        answered: called with each answer, undecoded, and its sender's address.
-        rng: makes the IDs of queries, which their answers repeat.
+        answered: Called with each raw response and the sender's address.
+        rng: The random number generator for query IDs.
     """
 
     def __init__(self, answered: Answered, rng: random.Random) -> None:
@@ -84,12 +85,12 @@ class OneShotQuerier:
             raise
 
     def close(self) -> None:
-        """Close the sockets. May be called again."""
+        """Close the sockets. Safe to call more than once."""
         while self._transports:
             self._transports.pop().close()
 
     def query(self, known: Mapping[str, float]) -> None:
-        """Query for servers other than the known ones, given by their labels with the seconds until each expires."""
+        """Query for new servers. `known` maps the labels of known servers to the seconds until they expire."""
         number = self._rng.getrandbits(16)
         question = DNSOutgoing(0, multicast=False, id_=number)
         question.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
@@ -100,11 +101,11 @@ class OneShotQuerier:
         for transport in self._transports:
             group = _GROUPS[transport.get_extra_info("socket").family]
             for packet in question.packets():
-                with contextlib.suppress(OSError):  # a lost packet is noticed by its missing answer
+                with contextlib.suppress(OSError):  # treat as packet loss
                     transport.sendto(packet, _to(group, transport.get_extra_info("sockname")))
 
     def receive(self, data: bytes, source: tuple[Any, ...]) -> None:
-        """Pass on a packet if it is the answer to a recent query."""
+        """Forward a packet to the callback if it is a response to a recent query."""
         if source[1] == PORT and len(data) > 2 and data[2] & 0x80 and data[:2] in self._recent:
             self._answered(data, str(source[0]))
 
@@ -114,15 +115,15 @@ class _AnswerReceiver(asyncio.DatagramProtocol):
         self._querier = querier
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        """One packet."""
+        """Pass a received packet to the querier."""
         self._querier.receive(data, addr)
 
     def error_received(self, exc: Exception) -> None:
-        """Ignore it: a lost packet is noticed by its missing answer."""
+        """Ignore socket errors, which are treated as packet loss."""
 
 
 def _beside(sender: socket.socket) -> socket.socket:
-    """A socket like another one, with the same address and interface but its own port."""
+    """Create a socket with the same address and interface as `sender`, but a different port."""
     address = sender.getsockname()
     level, options = _MULTICAST_OPTIONS[socket.AddressFamily(sender.family)]
     made = socket.socket(sender.family, socket.SOCK_DGRAM)

@@ -1,9 +1,10 @@
-"""Converts registrations to DNS records and back.
+"""Converts between registrations and DNS records.
 
-All services share one DNS-SD type, ``_rpcfw._tcp.local.``, and the TXT record names the service: a type's name has at
-most 15 characters, which is too short for most services. An instance's label is a hash for the same reason. Anybody on
-the network can send records, so they are parsed strictly and bounded. A server's address comes from the SRV and address
-records alone. Source: RFC 6763, sections 6 (TXT), 7 (names); RFC 6762, section 10 (times to live).
+All services share the DNS-SD type `_rpcfw._tcp.local.`, and the TXT record holds the service name, because type names
+are limited to 15 characters. Instance labels are hashes, also because of length limits. Records are untrusted, so they
+are parsed strictly and limited in size. A server's address comes only from its SRV and address records.
+
+See RFC 6763, sections 6 (TXT) and 7 (names), and RFC 6762, section 10 (TTLs).
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from rpcfw.registry.registration import MAX_LABELS, Registration, public
 
 TYPE = "_rpcfw._tcp.local."
 MARK = b"\x06_rpcfw"
-"""The type's label as DNS encodes it. Each packet about our services contains it."""
+"""The DNS encoding of the service type's label, which appears in every relevant packet."""
 MAX_TXT_BYTES = 1300
-"""So that all records of a registration fit into one packet (RFC 6763, section 6.2)."""
+"""Maximum TXT size, chosen so that all records of a registration fit in one packet (RFC 6763, section 6.2)."""
 _MAX_STRING_BYTES = 255
 _LABEL = "l."
 _ONCE = frozenset({"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight"})
@@ -31,12 +32,12 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def label_of(owner: str, key: str) -> str:
-    """The unique label of a registration on the network: a hash of 16 characters."""
+    """Return a registration's unique DNS label, which is a 16-character hash."""
     return hashlib.blake2s(f"{owner} {key}".encode(), digest_size=8).hexdigest()
 
 
 def txt_of(registration: Registration, group: str) -> bytes:
-    """The TXT record of a registration. Raises ValueError that says what is too long."""
+    """Encode a registration as a TXT record, or raise `ValueError` if it is too large."""
     endpoint = public(registration.endpoint)
     facts = {
         "txtvers": "1",
@@ -67,9 +68,10 @@ def txt_of(registration: Registration, group: str) -> bytes:
 
 
 def registration_of(txt: bytes, address: Address, port: int, group: str) -> Registration | None:
-    """The registration in a TXT record and an address; None when it belongs to another group.
+    """Parse a registration from a TXT record and an address. Return `None` if it belongs to another group.
 
-    Raises ValueError that says what is wrong.
+    Raises:
+        ValueError: If the record is invalid.
     """
     facts, labels = _facts(txt)
     if facts.get("txtvers") != "1":
@@ -110,7 +112,7 @@ def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
         name, equals, value = txt[at + 1 : end].decode().partition("=")
         at = end
         if not equals:
-            continue  # a flag, which this version does not have
+            continue  # ignore flags, which this version does not use
         into = labels if name.startswith(_LABEL) else facts
         name = unquote(name.removeprefix(_LABEL)) if into is labels else name
         if name in into:
@@ -146,6 +148,6 @@ class Announcement:
 
 
 def label_in(name: str, suffix: str) -> str:
-    """The label at the start of a name, if the rest is the suffix; otherwise empty."""
+    """Return the single label that precedes `suffix` in a name, or an empty string if there is none."""
     label = name.removesuffix(suffix)
     return label if label != name and len(label) <= 63 and "." not in label else ""
