@@ -42,7 +42,7 @@ class ConsistentHash:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=ConsistentHash(by_argument("user_id")))
+        rpcfw.connect(*urls, balancer=ConsistentHash(by_argument("user_id")))
         ```
     """
 
@@ -58,7 +58,7 @@ class ConsistentHash:
         check_number(bound, "bound")
         check_number(floor, "floor")
         if not bound >= 1:
-            raise ValueError(f"bound={bound!r} must be 1 or more: below, no node has room for its share")
+            raise ValueError(f"bound={bound!r} must be 1 or more")
         self._key = key
         self._bound = bound
         self._floor = floor if bound != math.inf else math.inf
@@ -138,7 +138,7 @@ class IpHash:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=IpHash(forwarded=None))
+        rpcfw.connect(*urls, balancer=IpHash(forwarded=None))
         ```
     """
 

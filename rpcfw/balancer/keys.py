@@ -50,7 +50,7 @@ def by_metadata(name: str) -> Key:
     """Return a key function that uses the value of a metadata entry. Calls without that entry have no key."""
     check_text(name, "name", 'by_metadata("session")')
     if not name or name != name.lower():
-        raise ValueError(f"by_metadata({name!r}): names of metadata are lower-case text, not empty")
+        raise ValueError(f"by_metadata({name!r}): metadata names must be non-empty and lower-case")
 
     def key(call: Call) -> bytes | None:
         value = call.metadata.get(name)
@@ -74,5 +74,5 @@ def _stable(value: Any) -> bytes:
 def _plain(value: Any) -> Any:
     dump = getattr(value, "model_dump", None)  # msgspec cannot encode pydantic models
     if dump is None:
-        raise TypeError(f"{value!r} cannot be a key: name an argument that can be written as JSON")
+        raise TypeError(f"{value!r} cannot be a key: use an argument that is JSON serializable")
     return dump(mode="json")

@@ -21,7 +21,7 @@ class LeastInFlight:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=LeastInFlight())
+        rpcfw.connect(*urls, balancer=LeastInFlight())
         ```
     """
 

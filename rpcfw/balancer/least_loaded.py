@@ -32,7 +32,7 @@ class LeastLoaded:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=LeastLoaded())
+        rpcfw.connect(*urls, balancer=LeastLoaded())
         ```
     """
 

@@ -51,7 +51,7 @@ class PowerOfTwo:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=PowerOfTwo())
+        rpcfw.connect(*urls, balancer=PowerOfTwo())
         ```
     """
 

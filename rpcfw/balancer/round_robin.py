@@ -27,7 +27,7 @@ class RoundRobin:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=RoundRobin())
+        rpcfw.connect(*urls, balancer=RoundRobin())
         ```
     """
 

@@ -34,7 +34,7 @@ class ShortestResponse:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=ShortestResponse())
+        rpcfw.connect(*urls, balancer=ShortestResponse())
         ```
     """
 

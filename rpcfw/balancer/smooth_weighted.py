@@ -26,7 +26,7 @@ class SmoothWeighted:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=SmoothWeighted())
+        rpcfw.connect(*urls, balancer=SmoothWeighted())
         ```
     """
 

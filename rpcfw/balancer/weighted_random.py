@@ -20,7 +20,7 @@ class WeightedRandom:
 
     Example:
         ```python
-        rpcfw.connect(urls, balancer=WeightedRandom())
+        rpcfw.connect(*urls, balancer=WeightedRandom())
         ```
     """
 

@@ -46,7 +46,7 @@ class AdaptiveThrottle:
         rng: random.Random | None = None,
     ) -> None:
         if not k > 1:
-            raise ValueError(f"k={k!r} must be more than 1, or it would refuse calls for one failure")
+            raise ValueError(f"k={k!r} must be more than 1")
         if min_requests < 1:
             raise ValueError(f"min_requests={min_requests!r} must be at least 1")
         self._k = k

@@ -44,11 +44,11 @@ class Recovery:
     def __post_init__(self) -> None:
         if not 0 < self.open_s <= self.max_open_s < math.inf:
             raise ValueError(
-                f"open_s={self.open_s!r} must be more than 0, and max_open_s={self.max_open_s!r} no less than it, "
-                "and finite"
+                f"open_s={self.open_s!r} must be positive, and max_open_s={self.max_open_s!r} must be finite "
+                "and at least open_s"
             )
         if self.probes < 1:
-            raise ValueError(f"probes={self.probes!r} must be at least 1, or it would never close again")
+            raise ValueError(f"probes={self.probes!r} must be at least 1")
         if self.successes_to_close < 1:
             raise ValueError(f"successes_to_close={self.successes_to_close!r} must be at least 1")
         if not self.probe_timeout_s > 0:
@@ -118,7 +118,7 @@ class Circuit:
             return 0
         if not self._half_open:
             self._half_open = True
-            self._tell(State.OPEN, State.HALF_OPEN, "its time is over: calls pass as probes")
+            self._tell(State.OPEN, State.HALF_OPEN, "the open period ended; allowing probe calls")
         if not self._has_place(now):
             return 0
         probes = self._probes

@@ -60,4 +60,4 @@ class FailureRatio(Circuit):
             # Check after a success too, because it may bring the count up to `min_calls`.
             if bad and calls >= self._min_calls and bad >= self._ratio * calls:
                 self._window.clear()
-                self.open(now, f"of the last {calls} calls{self._within} {bad} failed")
+                self.open(now, f"{bad} of the last {calls} calls{self._within} failed")

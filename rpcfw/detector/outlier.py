@@ -69,15 +69,15 @@ class OutlierRules:
                 raise ValueError(f"{name}={number!r} must be at least 1")
         for name in ("max_ejected", "panic", "success_rate_margin"):
             if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name}={getattr(self, name)!r} is a share: from 0 to 1")
+                raise ValueError(f"{name}={getattr(self, name)!r} must be from 0 to 1")
         if not 0 < self.interval_s < math.inf:
             raise ValueError(f"interval_s={self.interval_s!r} must be more than 0 seconds, and finite")
         if not self.slow_least_s >= 0:
             raise ValueError(f"slow_least_s={self.slow_least_s!r} must be 0 seconds or more")
         if not 0 < self.ejection_s <= self.max_ejection_s < math.inf:
             raise ValueError(
-                f"ejection_s={self.ejection_s!r} must be more than 0, and max_ejection_s={self.max_ejection_s!r} "
-                "no less than it, and finite"
+                f"ejection_s={self.ejection_s!r} must be positive, and max_ejection_s={self.max_ejection_s!r} "
+                "must be finite and at least ejection_s"
             )
         if self.success_rate_stdev is not None and not self.success_rate_stdev > 0:
             raise ValueError(f"success_rate_stdev={self.success_rate_stdev!r} must be more than 0, or None")
@@ -223,7 +223,7 @@ class Outlier:
         Call this at the time returned by `next_look()`.
         """
         decisions = [
-            EjectionDecision(node_id, False, until, "its time is over")
+            EjectionDecision(node_id, False, until, "the ejection period ended")
             for node_id, until in self.out.items()
             if until <= now
         ]
@@ -260,7 +260,7 @@ class Outlier:
         least = average - max(rules.success_rate_stdev * deviation, rules.success_rate_margin)
         for rate, node_id in rates:  # the worst first, since the number of ejections is limited
             if rate < least:
-                why = f"{rate:.1%} of its calls succeeded, {average:.1%} on the average of {len(rates)} nodes"
+                why = f"{rate:.1%} of its calls succeeded, compared with {average:.1%} across {len(rates)} nodes"
                 decision = self._eject(node_id, now, why)
                 if decision is not None:
                     yield decision
@@ -283,8 +283,8 @@ class Outlier:
         for mean_s, node_id in means_s:
             if mean_s > rules.slow_factor * median_s and mean_s >= rules.slow_least_s:
                 why = (
-                    f"its calls took {mean_s * 1000:.1f} ms on the average, "
-                    f"{median_s * 1000:.1f} ms on the median of {len(means_s)} nodes"
+                    f"its calls took {mean_s * 1000:.1f} ms on average, "
+                    f"compared with a median of {median_s * 1000:.1f} ms across {len(means_s)} nodes"
                 )
                 decision = self._eject(node_id, now, why)
                 if decision is not None:

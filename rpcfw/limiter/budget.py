@@ -37,7 +37,7 @@ class RetryBudget(PendingDeposits):
 
     Example:
         ```python
-        rpcfw.connect(url, middleware=[Retry(budget=RetryBudget(0.2, reserve=10))])
+        rpcfw.connect(url, retry=Retry(budget=RetryBudget(0.2, reserve=10)))
         ```
     """
 

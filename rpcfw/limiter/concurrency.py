@@ -89,7 +89,7 @@ class Concurrency:
     @limit.setter
     def limit(self, limit: int) -> None:
         if limit < 1:
-            raise ValueError(f"limit={limit!r} must be at least 1 at a time")
+            raise ValueError(f"limit={limit!r} must be at least 1")
         self._limit = limit
         normal = math.ceil(limit * NORMAL_SHARE) if self._has_critical else limit
         self._ceilings = limit, normal, math.ceil(limit * SHEDDABLE_SHARE)

@@ -100,7 +100,7 @@ class Gradient:
         if not 1 <= min_limit <= initial_limit <= max_limit:
             raise ValueError(
                 f"min_limit={min_limit!r}, initial_limit={initial_limit!r}, max_limit={max_limit!r}: "
-                "give them in this order, from 1 up"
+                "expected 1 <= min_limit <= initial_limit <= max_limit"
             )
         if not tolerance >= 1 or not target_lag_s > 0 or not probe_s > 0:
             raise ValueError(

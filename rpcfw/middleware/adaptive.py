@@ -145,25 +145,25 @@ class AdaptiveLimit:
         lag_s = self._lag.overdue_s(now)
         return refusal(
             call,
-            f"the event loop is late by {lag_s:.3g} s, and max_lag_s={self._max_lag_s:g}; try again later or another "
-            "server, or move what computes off the loop with @rpcfw.method(offload='thread')",
+            f"the event loop is late by {lag_s:.3g} s (max_lag_s={self._max_lag_s:g}); retry later or on another "
+            "server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
         )
 
     def _busy(self, call: Call, late_s: float) -> RpcError:
         return refusal(
             call,
-            f"the event loop computes without a pause, and this call has waited for {late_s:.3g} s; try again later or "
-            "another server, or move what computes off the loop with @rpcfw.method(offload='thread')",
+            f"the event loop is overloaded and this call has waited for {late_s:.3g} s; retry later or on "
+            "another server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
         )
 
     def _full(self, call: Call, priority: Priority) -> RpcError:
         slots = self._slots
-        share = f", {slots.ceiling(priority):,} of them for {priority.name.lower()} ones"
+        share = f" ({slots.ceiling(priority):,} for {priority.name.lower()} calls)"
         return refusal(
             call,
-            f"{slots.running:,} calls run, and more than {slots.limit:,}"
-            f"{share if slots.ceiling(priority) < slots.limit else ''} would be slow; "
-            "try again later or another server",
+            f"{slots.running:,} calls are in progress and the adaptive limit is {slots.limit:,}"
+            f"{share if slots.ceiling(priority) < slots.limit else ''}; "
+            "retry later or on another server",
         )
 
 

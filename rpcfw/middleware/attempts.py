@@ -22,12 +22,12 @@ from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware.repeated_streams import RepeatableSource
 
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
-_NOT_REPEATED = "not repeated"
+_NOT_REPEATED = "not retried"
 """Prefix of the explanation that is appended to an error if the caller can fix the cause."""
 _BEYOND_S = 0.1
 """Minimum delay between retries when only the deadline limits them."""
 _MAX_REDIRECTS = 5
-_READ = "its stream has been read from, and cannot be read twice"
+_READ = "the request stream has already been read"
 
 # Keys in `RpcError.details`.
 _RETRY_AFTER: Final = "retry_after_s"  # seconds until a retry can succeed
@@ -121,12 +121,12 @@ class Attempts:
             wait_s += least_s + (_BEYOND_S if self._number >= self._last else 0.0)
             only_there = self._memory and self._call.deadline != math.inf  # no other server knows the outcome
             if least_s > rules.max_wait_s and not only_there:
-                why_not = f"the same would fail for {least_s:.1f} s, longer than it may wait"
+                why_not = f"the required delay of {least_s:.1f} s exceeds max_wait_s"
             elif self._call.deadline - now <= wait_s:
-                why_not = "the deadline leaves no time for it"
+                why_not = "not enough time remains before the deadline"
             elif not rules.budget.withdraw(now):
                 why_not = (
-                    "the retry budget is used up, as too many calls have failed lately; see Retry(budget=...)"
+                    "the retry budget is used up because too many recent calls failed; see Retry(budget=...)"
                 )
                 _explain(error, why_not, unless=_NOT_REPEATED)
         if why_not:
@@ -151,18 +151,18 @@ class Attempts:
         """Return the reason why the error is not retryable, or an empty string. Timing is not considered."""
         method = self._call.method
         if error.code not in _RETRIED:
-            return f"{error.code.name} is an answer"
+            return f"{error.code.name} is not retryable"
         if self._number >= self._last and not self._outlasts(error):
-            return f"this was the last of {self._last} attempts" if self._last > 1 else "it has one attempt"
+            return f"this was the last of {self._last} attempts" if self._last > 1 else "retries are disabled"
         if self._source is not None and self._source.begun:
             return _READ
         if _WAITED in error.details:
-            return "it has waited for a node already"
+            return "the call already waited for an available node"
         if error.executed is False:
             is_local = error.code is Code.RESOURCE_EXHAUSTED and error.origin is Origin.LOCAL
-            return "this process would refuse it again" if is_local and not _least_wait_s(error) else ""
+            return "the client would reject it again" if is_local and not _least_wait_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
-            return "it has run, and failed there"
+            return "the call ran on the server and failed"
         if method.idempotent or self._is_remembered(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:
@@ -170,10 +170,10 @@ class Attempts:
             _explain(error, why, unless="@rpcfw.idempotent")
         elif error.executed is None:
             fix = "middleware=[IdempotencyCache()]"
-            why = f"it may have run, and its server does not remember calls: give the server {fix}"
+            why = f"the call may have run and the server does not deduplicate calls; configure it with {fix}"
             _explain(error, why, unless=fix)
         else:
-            why = "it has run, and failed there"
+            why = "the call ran on the server and failed"
         return why
 
     def _outlasts(self, error: RpcError) -> bool:
@@ -218,16 +218,16 @@ class Attempts:
         except ValueError as problem:
             why_not = str(problem)
         if not error.endpoint:
-            why_not = "this client has one endpoint; give it all nodes, or a registry"
+            why_not = "this client has one endpoint; connect to all nodes or use a registry"
         elif redirects == _MAX_REDIRECTS:
-            why_not = f"it was sent on {redirects} times"
+            why_not = f"the call was already redirected {redirects} times"
         elif self._source is not None and self._source.begun:
             why_not = _READ
         why_not = why_not or self._unreached.get(address, "")
         if why_not:
             error.message += f" (not followed: {why_not})"
             return False
-        self._note(now, f"sent on to {address} by {error.endpoint}")
+        self._note(now, f"redirected to {address} by {error.endpoint}")
         self._use_route(CallRoute(pinned=address), redirects + 1)
         self._redirect_hint_s = _least_wait_s(error)
         self._mark_tried(error)

@@ -35,7 +35,7 @@ class Broadcast:
 
     Example:
         ```python
-        rpcfw.connect(urls, middleware=[Broadcast("shop.Cache.clear")])
+        rpcfw.connect(*urls, middleware=[Broadcast("shop.Cache.clear")])
         ```
     """
 

@@ -51,7 +51,7 @@ class Bulkhead:
         for name, value in {"share": share, **(shares or {})}.items():
             check_number(value, name)
             if not 0 < value <= 1:
-                raise ValueError(f"{name}: {value!r} must be a share of more than 0 and at most 1")
+                raise ValueError(f"{name}: {value!r} must be greater than 0 and at most 1")
         self._max_running = max_running
         self._share = share
         self._shares = dict(shares or {})
@@ -76,8 +76,8 @@ class Bulkhead:
             if not slots.enter(priority):
                 raise refusal(
                     call,
-                    f"{slots.running:,} calls of {service} run, and its share of {self._max_running:,} is "
-                    f"{slots.limit:,}; try again later or another server, or raise its share",
+                    f"{slots.running:,} calls to {service} are in progress, and its share of {self._max_running:,} is "
+                    f"{slots.limit:,}; retry later or on another server, or increase its share",
                 )
             try:
                 result = await handler(call)

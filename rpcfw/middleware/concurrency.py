@@ -123,10 +123,10 @@ class ConcurrencyLimit:
 
     def _refusal(self, call: Call, priority: Priority, expected_s: float, why: str = "") -> RpcError:
         slots = self._slots
-        share = f"{slots.running:,} of {slots.limit:,} calls run"
+        share = f"{slots.running:,} of {slots.limit:,} slots are in use"
         if slots.ceiling(priority) < slots.limit:
-            share += f", {slots.ceiling(priority):,} are for {priority.name.lower()} ones"
-        queue = f", {slots.waiting:,} of {slots.queue:,} wait" if slots.queue else ""
-        late = f", which takes about {expected_s:.3g} s" if expected_s else ""
-        end = "; try again later or another server, or raise max_running"
+            share += f" ({priority.name.lower()} calls may use {slots.ceiling(priority):,})"
+        queue = f", {slots.waiting:,} of {slots.queue:,} calls are queued" if slots.queue else ""
+        late = f", the expected wait is {expected_s:.3g} s" if expected_s else ""
+        end = "; retry later or on another server, or increase max_running"
         return refusal(call, f"{share}{queue}{late}{f'; {why}' if why else ''}{end}")

@@ -89,7 +89,7 @@ class Failback:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-            logger.warning("%d calls were still to be delivered: %s", len(left), _paths(left))
+            logger.warning("closed with %d undelivered calls: %s", len(left), _paths(left))
         self.lost += len(left)
         return left
 
@@ -126,7 +126,7 @@ class Failback:
             return False
         if len(self._queued) < self._max_queued:
             return True
-        error.message += f" (and the queue of {self._max_queued} calls to be delivered later is full)"
+        error.message += f" (the failback queue of {self._max_queued} calls is full)"
         return False
 
     def _queue(self, handler: Handler, call: Call, timeout_s: float) -> None:
@@ -150,7 +150,9 @@ class Failback:
                 if again and attempt < self._attempts:
                     continue
                 self.lost += 1
-                logger.error("%s is given up after %d deliveries: %s", call.method.path, attempt, error)
+                logger.error(
+                    "%s was dropped after %d delivery attempts: %s", call.method.path, attempt, error
+                )
             else:
                 self.delivered += 1
             return

@@ -72,7 +72,7 @@ class Failsafe:
         if now < self._logged_at + _LOG_INTERVAL_S:
             return
         others = f" (and {self._unlogged - 1} more since the last such warning)" if self._unlogged > 1 else ""
-        logger.warning("%s failed, and the caller goes on without it: %s%s", call.method.path, error, others)
+        logger.warning("%s failed and the error was suppressed: %s%s", call.method.path, error, others)
         self._logged_at, self._unlogged = now, 0
 
 

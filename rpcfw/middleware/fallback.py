@@ -53,7 +53,7 @@ class Fallback:
         if isinstance(codes, Code):
             raise TypeError(f"codes={codes!r} is not a list: write codes=[Code.{codes.name}]")
         if when is not None:
-            check_function(when, "when", "a call and its error", "a function that gives True or False")
+            check_function(when, "when", "a call and its error", "a function that returns True or False")
         self._answers = {name.replace("/", "."): answer for name, answer in answers.items()}
         self._codes = frozenset(codes)
         self._when = when
@@ -90,7 +90,7 @@ class Fallback:
             whole = self._answers.get(method.service)
             answer = getattr(whole, method.attribute, None) if whole is not None else None
         if answer is not None and not callable(answer):
-            raise TypeError(f"the fallback of {method.path} is {answer!r}; give a function, or use Failsafe")
+            raise TypeError(f"the fallback of {method.path} is {answer!r}; pass a function, or use Failsafe")
         found: Callable[..., Any] | None = answer
         return found
 

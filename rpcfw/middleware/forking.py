@@ -28,7 +28,7 @@ class Forking:
 
     Example:
         ```python
-        rpcfw.connect(urls, middleware=[Forking(2)])
+        rpcfw.connect(*urls, middleware=[Forking(2)])
         ```
     """
 

@@ -64,7 +64,7 @@ class Hedge:
 
     Example:
         ```python
-        rpcfw.connect(urls, middleware=[Hedge(after_s=0.05)])
+        rpcfw.connect(*urls, middleware=[Hedge(after_s=0.05)])
         ```
     """
 
@@ -105,7 +105,9 @@ class Hedge:
             method, route = call.method, call.route
             if not method.idempotent or method.kind is not CallKind.UNARY or method.oneway:
                 if route is not None:
-                    why = "it is not declared idempotent" if not method.idempotent else "only unary calls are"
+                    why = (
+                        "it is not declared idempotent" if not method.idempotent else "it is not a unary call"
+                    )
                     route.note(asyncio.get_running_loop().time(), "hedge", f"not hedged: {why}")
                 return await handler(call)
             routed = with_route(call)

@@ -56,8 +56,8 @@ class LoadShedding:
             if probe and not expectation.lets_pass(began_at):
                 raise refusal(
                     call,
-                    f"{max(0.0, remaining_s):.3g} s are left of its time, and half of these calls took "
-                    f"{expected_s:.3g} s or more of late; give it more time, or try another server",
+                    f"{max(0.0, remaining_s):.3g} s remain until the deadline, but the median duration is "
+                    f"{expected_s:.3g} s; increase the timeout or try another server",
                 )
             try:
                 result = await handler(call)

@@ -43,21 +43,21 @@ class Propagate:
     def __init__(self, *names: str) -> None:
         if not names:
             raise ValueError(
-                'Propagate() passes nothing on: name the metadata, as in Propagate("user", "tenant")'
+                'Propagate() requires at least one metadata name, as in Propagate("user", "tenant")'
             )
         for name in names:
             check_text(name, "names", 'Propagate("user", "tenant")')
             if not name or name != name.lower():
                 raise ValueError(
-                    f"names: {name!r} is no name of metadata, which are in lower case: {name.lower()!r}"
+                    f"names: {name!r} must be a non-empty, lowercase metadata name: {name.lower()!r}"
                 )
             if name.startswith(":"):
                 fix = "; use PropagatePriority()" if name == ":priority" else ""
-                raise ValueError(f"names: {name!r} is rpcfw's own, and about one call only{fix}")
+                raise ValueError(f"names: {name!r} is reserved by rpcfw and cannot be propagated{fix}")
             if name == ON_BEHALF_OF:
                 raise ValueError(
-                    f"names: a stranger who sends {name!r} to a public method would pose as any user further on; "
-                    "use rpcfw.auth.OnBehalf(), which names who has logged in"
+                    f"names: propagating {name!r} would let unauthenticated callers impersonate any user; "
+                    "use rpcfw.auth.OnBehalf(), which sends the authenticated user"
                 )
         self._names = frozenset(names)
 

@@ -66,7 +66,7 @@ class RateLimit:
                 wait_s = bucket.wait_s(now)
                 raise refusal(
                     call,
-                    f"more than {bucket.rate_per_s:g} calls a second came, and {bucket.burst:g} at once"
+                    f"exceeded the rate limit of {bucket.rate_per_s:g} calls per second (burst {bucket.burst:g})"
                     f"{'' if key is None else f' with the key {key(call)!r}'}; try again in {wait_s:.3g} s",
                     wait_s,
                 )

@@ -29,13 +29,13 @@ _UNARY = CallKind.UNARY
 _GIVES_KEYS = "gives_keys"
 """The attribute that marks handlers created by `IdempotencyKeys`."""
 _DEPOSITED_TOGETHER = 32
-"""Number of calls per budget deposit. Reading the clock for each call would dominate the cost."""
+"""Number of calls per budget deposit. Reading the clock for every call would be too slow."""
 _stacked: ContextVar[list[Retry] | None] = ContextVar("rpcfw_stacked", default=None)
 
 
 @contextlib.contextmanager
 def retries_in_stack() -> Iterator[list[Retry]]:
-    """Collect every `Retry` that wraps a handler inside the `with` block, including those nested in other middleware."""
+    """Collect every `Retry` that wraps a handler inside the block, including those nested in other middleware."""
     found: list[Retry] = []
     token = _stacked.set(found)
     try:
@@ -71,7 +71,7 @@ class Retry:
     Example:
         ```python
         retry = Retry(3, per_method={"shop.Orders.get": 5, "shop.Bills": 1})
-        rpcfw.connect(url, middleware=[retry])
+        rpcfw.connect(url, retry=retry)
         ```
     """
 
@@ -87,7 +87,7 @@ class Retry:
     ) -> None:
         for name, number in {"attempts": attempts, **(per_method or {})}.items():
             if number < 1:
-                raise ValueError(f"{name}={number} must be at least 1: the call itself")
+                raise ValueError(f"{name}={number} must be at least 1, because it includes the first attempt")
         self.budget = budget or RetryBudget()
         named = {name.replace("/", "."): number for name, number in (per_method or {}).items()}
         self._rules = RetryRules(attempts, named, self.budget, first_wait_s, max_wait_s, rng or new_rng())
@@ -100,8 +100,8 @@ class Retry:
         """
         if hasattr(inspect.unwrap(handler, stop=lambda inner: hasattr(inner, _GIVES_KEYS)), _GIVES_KEYS):
             raise ValueError(
-                "IdempotencyKeys must stand before Retry, middleware=[IdempotencyKeys(), Retry()]: behind it, each "
-                "attempt of a call would get a key of its own, and run again"
+                "IdempotencyKeys must come before Retry, as in middleware=[IdempotencyKeys(), Retry()]; otherwise "
+                "each attempt gets a new key and the call may run twice"
             )
         stacked = _stacked.get()
         if stacked is not None:

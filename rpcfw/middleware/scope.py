@@ -33,7 +33,7 @@ def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -
     """
     if not isinstance(what, type):
         raise TypeError(
-            f"only_for({shown(what)}, ...) names no interface: write only_for(Orders, ...), with the class first"
+            f"only_for({shown(what)}, ...) requires an interface: write only_for(Orders, ...), with the class first"
         )
     if not middleware:
         raise TypeError(
@@ -73,7 +73,7 @@ class _Scoped:
 def _marked(kind: type[Marker], methods: Sequence[str]) -> Callable[[MethodSpec], bool]:
     if methods:
         raise TypeError(
-            f"methods={methods!r}: {kind.__name__} is a marker, and the methods are those that have it"
+            f"methods={methods!r}: {kind.__name__} is a marker and cannot be combined with method names"
         )
     return lambda method: method.marker(kind) is not None
 

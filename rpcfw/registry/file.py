@@ -78,12 +78,14 @@ class FileRegistry:
         parts = urlsplit(url)
         if parts.netloc or not parts.path.startswith("/"):
             raise ValueError(
-                f"{url!r}: a file is an absolute path with three slashes: file:///etc/shop/services.toml"
+                f"{url!r}: expected an absolute path with three slashes, as in file:///etc/shop/services.toml"
             )
         options = dict(parse_qsl(parts.query, keep_blank_values=True))
         interval = options.pop("interval_s", "1")
         if options:
-            raise ValueError(f"{url!r}: {next(iter(options))!r} is not an option of a file; interval_s is")
+            raise ValueError(
+                f"{url!r}: {next(iter(options))!r} is not a valid option; only interval_s is supported"
+            )
         try:
             return cls(unquote(parts.path), interval_s=float(interval))
         except ValueError as error:
@@ -93,7 +95,7 @@ class FileRegistry:
         """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
         return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered: add it to {self._path} under "
-            f'"{registration.service}", or use a registry that servers can register at, such as zeroconf://'
+            f'"{registration.service}", or use a writable registry, such as zeroconf://'
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:

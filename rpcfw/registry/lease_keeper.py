@@ -101,7 +101,7 @@ class LeaseKeeper:
         """Register a service for the duration of an `async with` block. See `Registry.register`."""
         if self._closed:
             raise RpcError(
-                Code.FAILED_PRECONDITION, "the registry is closed: register before close, or open another"
+                Code.FAILED_PRECONDITION, "the registry is closed; open a new one to register a service"
             )
         try:
             bytes_of(registration)

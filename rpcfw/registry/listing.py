@@ -75,11 +75,11 @@ def _table(service: str, table: Mapping[str, Any]) -> tuple[str, object]:
     unknown = [name for name in table if name not in ENTRY_MEMBERS]
     if unknown:
         raise ListingError(
-            service, f"{unknown[0]!r} is not known here; endpoints is, and version", str(unknown[0])
+            service, f"{unknown[0]!r} is not a valid key; expected 'endpoints' or 'version'", str(unknown[0])
         )
     version = table.get("version", "")
     if not isinstance(version, str):
-        raise ListingError(service, f'version {version!r} must be a text, such as "1.0"', "version")
+        raise ListingError(service, f'version {version!r} must be a string, such as "1.0"', "version")
     return version, table.get("endpoints", ())
 
 
@@ -96,5 +96,5 @@ def _endpoints(service: str, urls: object) -> tuple[Endpoint, ...]:
             raise ListingError(service, f"{endpoint.address} is listed twice; keep one of them", url)
         endpoints[endpoint.address] = endpoint
     if len(endpoints) > MAX_LISTED:
-        raise ListingError(service, f"{len(endpoints):,} endpoints are more than {MAX_LISTED:,}")
+        raise ListingError(service, f"{len(endpoints):,} endpoints exceed the limit of {MAX_LISTED:,}")
     return tuple(endpoints.values())

@@ -52,7 +52,7 @@ def _services(path: str, text: str, content: Any) -> dict[str, Any]:
     for name in members:
         if name not in ("services", "format"):
             raise ListingFileError(
-                f"{path}, line {_line(text, name)}: {name!r} is not known here; 'services' is"
+                f"{path}, line {_line(text, name)}: {name!r} is not a valid key; expected 'services'"
             )
     written = members.get("format", 0)
     if not isinstance(written, int) or written > FORMAT:

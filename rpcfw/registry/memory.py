@@ -39,7 +39,7 @@ class MemoryStore:
 
     def __init__(self, *, lease_s: float = 10.0) -> None:
         if not lease_s > 0:
-            raise ValueError(f"lease_s={lease_s!r} must be above 0: leases would end before they begin")
+            raise ValueError(f"lease_s={lease_s!r} must be above 0")
         self.lease_s = lease_s
         self._stopped = ""
         self._entries: dict[str, _Entry] = {}
@@ -54,7 +54,7 @@ class MemoryStore:
 
         Leases do not expire meanwhile. Set `forget` to drop all registrations.
         """
-        self._stopped = "the store in memory is stopped; call its start()"
+        self._stopped = "the in-memory store is stopped; call its start() method"
         for entry in self._entries.values():
             entry.cancel_timer()
         if forget:
@@ -145,7 +145,7 @@ class MemoryStore:
         return not self._stopped and not getattr(host, "dead", False)
 
     def _refuse(self) -> NoReturn:
-        raise RpcError(Code.UNAVAILABLE, self._stopped or "this host has no power")
+        raise RpcError(Code.UNAVAILABLE, self._stopped or "this simulated host is powered off")
 
     def _start_lease(self, key: str) -> None:
         """Restart an entry's lease."""
@@ -224,7 +224,7 @@ class MemoryRegistry:
             RpcError: `UNAVAILABLE`, immediately, if the store is stopped.
         """
         if self._hub.closed:
-            raise RpcError(Code.FAILED_PRECONDITION, "this registry is closed; make another one")
+            raise RpcError(Code.FAILED_PRECONDITION, "this registry is closed; create a new one")
         self._remember_context()
         owner = object()
         self.store.put(registration, owner)

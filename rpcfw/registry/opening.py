@@ -69,11 +69,9 @@ def open_registry(
     if (near := near_scheme(registry, known)) and scheme not in SCHEMES:
         message += f"; did you mean {near}://?"
     if scheme in SCHEMES:
-        message += f"; {scheme}:// is where one server is"
+        message += f"; {scheme}:// is the address of a single server"
     elif scheme == "memory":
-        message += (
-            "; one in memory is made as an object, MemoryRegistry(store), and shares its store with others"
-        )
+        message += "; for an in-memory registry, pass a MemoryRegistry(store) object instead of a URL"
     raise ValueError(message)
 
 
@@ -135,7 +133,9 @@ def _loaded(entry: EntryPoint) -> Opener:
         except ValueError:
             raise  # an invalid URL; see `Opener`
         except ImportError as error:
-            raise ImportError(f"{named}, which lacks something: {_reason(error)}", name=error.name) from error
+            raise ImportError(
+                f"{named}, which is missing a dependency: {_reason(error)}", name=error.name
+            ) from error
         except Exception as error:
             raise ValueError(f"{named}, which failed: {_reason(error)}") from error
 

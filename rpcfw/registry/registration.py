@@ -88,7 +88,9 @@ class Registration:
     def from_json(cls, data: bytes | str) -> Registration:
         """Parse a stored registration, or raise `ValueError` if it is invalid."""
         if len(data) > MAX_REGISTRATION_BYTES:
-            raise ValueError(f"a registration of {len(data):,} bytes is over {MAX_REGISTRATION_BYTES:,}")
+            raise ValueError(
+                f"a registration of {len(data):,} bytes exceeds the limit of {MAX_REGISTRATION_BYTES:,}"
+            )
         try:
             wire = msgspec.json.decode(data, type=_Wire)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -99,7 +101,7 @@ class Registration:
                 f"{FORMAT}; update rpcfw"
             )
         if not wire.service:
-            raise ValueError("not a registration: it names no service")
+            raise ValueError("not a registration: the service name is missing")
         endpoint = Endpoint.parse(wire.endpoint)
         if len(endpoint.labels) > MAX_LABELS:
             raise ValueError(f"{endpoint.address} has {len(endpoint.labels)} labels, more than {MAX_LABELS}")
@@ -130,5 +132,5 @@ def from_network(data: bytes | str) -> Registration:
     """
     registration = Registration.from_json(data)
     if registration.endpoint.scheme not in NETWORK_SCHEMES:
-        raise ValueError(f"{registration.endpoint.address} is not an address on a network")
+        raise ValueError(f"{registration.endpoint.address} is not a network address")
     return registration

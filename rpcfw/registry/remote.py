@@ -70,7 +70,7 @@ class Problems:
                 log.warning("%s", problem)
             self._reported[task] = problem
         elif self._reported.pop(task, None) is not None and not self._reported:
-            log.info("the registry is back")
+            log.info("the registry is available again")
         if self.first != before:
             self._tell(self.first)
 
@@ -92,7 +92,7 @@ class EntryReader:
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
-                raise ValueError(f"it says that it is {registration.key}")
+                raise ValueError(f"it contains the registration for {registration.key}")
         except ValueError as error:
             self._log_once(key, str(error))
             return None
@@ -105,9 +105,7 @@ class EntryReader:
         self._logged.add(key)
         log.warning("%s: the entry %.200r is skipped: %.300s", self._store, key, why)
         if len(self._logged) == _MAX_LOGGED:
-            log.warning(
-                "%s: that is invalid entry number %d; further ones are not logged", self._store, _MAX_LOGGED
-            )
+            log.warning("%s: found %d invalid entries; further ones are not logged", self._store, _MAX_LOGGED)
 
 
 def bytes_of(registration: Registration) -> bytes:
@@ -149,7 +147,7 @@ def split_options(url: str, scheme: str, allowed: frozenset[str]) -> tuple[Split
     if unknown := sorted(options.keys() - allowed):
         known = ", ".join(sorted(allowed)) or "none"
         raise ValueError(
-            f"{without_password(url)!r} has the unknown option {', '.join(unknown)}; there are: {known}"
+            f"{without_password(url)!r} has the unknown option {', '.join(unknown)}; valid options: {known}"
         )
     return parts, options
 

@@ -40,7 +40,7 @@ class SnapshotHub:
         limit: int = MAX_REGISTRATIONS,
     ) -> None:
         if limit < 1:
-            raise ValueError(f"limit={limit} would keep no registration: give at least 1")
+            raise ValueError(f"limit={limit} must be at least 1")
         self._first = first
         self._last = last
         self._limit = limit

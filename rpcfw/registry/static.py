@@ -62,8 +62,8 @@ class StaticRegistry:
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
         """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
         return RefusedRegistration(
-            f"{registration.endpoint.address} cannot be registered: this list is fixed. Add the URL where the list "
-            "is made, or use a registry that servers can register at, such as zeroconf://"
+            f"{registration.endpoint.address} cannot be registered: this list is fixed. Add the URL to the list, "
+            "or use a writable registry, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
@@ -93,6 +93,6 @@ def named(listing: Listing) -> frozenset[str]:
     """Return the service names in a listing, or raise `RpcError` with `UNIMPLEMENTED` if it has a wildcard entry."""
     if not listing.names_all:
         raise RpcError(
-            Code.UNIMPLEMENTED, "the endpoints are listed for services of any name; ask a server for its own"
+            Code.UNIMPLEMENTED, "cannot list the services of wildcard endpoints; query a server directly"
         )
     return listing.services()

@@ -22,7 +22,7 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
     """Create an SSL context from the `ca`, `cert` and `key` options, or raise `ValueError` if a file is unusable."""
     ca, cert, key = (options.get(name) for name in TLS_OPTIONS)
     if key and not cert:
-        raise ValueError(f"{without_password(url)!r}: key belongs to a certificate: name it with cert=FILE")
+        raise ValueError(f"{without_password(url)!r}: key requires a certificate: add cert=FILE")
     with _naming_files(url, f"ca={ca}"), for_openssl(ca or "") as roots:
         context = ssl.create_default_context(cafile=roots or None)
     if cert:
@@ -55,7 +55,7 @@ def _naming_files(url: str, files: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ValueError(
-            f"{without_password(url)!r}: {files} cannot be used: {_reason(error)}; give PEM files that exist"
+            f"{without_password(url)!r}: {files} cannot be used: {_reason(error)}; expected existing PEM files"
         ) from error
 
 
@@ -75,14 +75,14 @@ def connection_problem(error: OSError, check: str) -> str:
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         fix = (
-            "name the host as the certificate has it"
+            "use the host name in the certificate"
             if error.verify_code in _OTHER_NAME
-            else "give the root certificate that signed it with ca="
+            else "pass the root certificate that signed it with ca="
         )
         return f"its certificate was refused: {error.verify_message.rstrip('.')}; {fix}"
     if isinstance(error, ssl.SSLError):
         return (
-            f"TLS failed: {_reason(error)}; check that it speaks TLS there, and whether it asks for a certificate "
+            f"TLS failed: {_reason(error)}; check that the server uses TLS, and whether it requires a certificate "
             "(cert=, key=)"
         )
     return f"{_reason(error)}; {check}"

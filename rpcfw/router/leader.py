@@ -16,7 +16,8 @@ class ToLeader:
 
     Example:
         ```python
-        rpcfw.connect(urls, routers=[ToLeader()])
+        options = rpcfw.ClusterOptions(routers=[ToLeader()])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 

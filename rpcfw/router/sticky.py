@@ -33,7 +33,8 @@ class Sticky:
 
     Example:
         ```python
-        rpcfw.connect(urls, routers=[Sticky(by_metadata("session"))])
+        options = rpcfw.ClusterOptions(routers=[Sticky(by_metadata("session"))])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 

@@ -53,7 +53,8 @@ class Subset:
 
     Example:
         ```python
-        rpcfw.connect(urls, routers=[Subset("client-7", size=20)])
+        options = rpcfw.ClusterOptions(routers=[Subset("client-7", size=20)])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 
@@ -61,9 +62,7 @@ class Subset:
         check_text(client_id, "client_id", 'Subset("client-7")')
         check_number(size, "size")
         if not client_id:
-            raise ValueError(
-                "Subset needs a client_id: with the same one, all clients would use the same nodes"
-            )
+            raise ValueError("Subset needs a client_id that is unique to this client")
         if size < 1:
             raise ValueError(f"size={size!r} must be at least 1")
         self._client_id = client_id

@@ -22,7 +22,8 @@ class ByTag:
 
     Example:
         ```python
-        rpcfw.connect(url, routers=[ByTag(fallback=False)])
+        options = rpcfw.ClusterOptions(routers=[ByTag(fallback=False)])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 
@@ -30,7 +31,7 @@ class ByTag:
         check_text(metadata, "metadata", 'ByTag("tag")')
         check_text(label, "label", '"tag"')
         if not metadata or metadata != metadata.lower():
-            raise ValueError(f"metadata={metadata!r}: names of metadata are lower-case text, not empty")
+            raise ValueError(f"metadata={metadata!r}: metadata names must be non-empty and lower-case")
         self._metadata = metadata
         self._label = label
         self._fallback = fallback

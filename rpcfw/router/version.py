@@ -31,7 +31,8 @@ class ByVersion:
 
     Example:
         ```python
-        rpcfw.connect(url, routers=[ByVersion("2", metadata="x-version")])
+        options = rpcfw.ClusterOptions(routers=[ByVersion("2", metadata="x-version")])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 
@@ -40,9 +41,9 @@ class ByVersion:
         if metadata is not None:
             check_text(metadata, "metadata", '"x-version"')
         if metadata is not None and (not metadata or metadata != metadata.lower()):
-            raise ValueError(f"metadata={metadata!r}: names of metadata are lower-case text, not empty")
+            raise ValueError(f"metadata={metadata!r}: metadata names must be non-empty and lower-case")
         if not version and metadata is None:
-            raise ValueError('ByVersion() would let every node pass: give it a version, such as "2"')
+            raise ValueError('ByVersion() would match every node: pass a version, such as "2"')
         self._version = version
         self._metadata = metadata
         self._by_version = Derived(_by_prefix)
@@ -72,7 +73,8 @@ class Canary:
 
     Example:
         ```python
-        rpcfw.connect(url, routers=[Canary({"2.0": 0.05}, key=by_metadata("user"))])
+        options = rpcfw.ClusterOptions(routers=[Canary({"2.0": 0.05}, key=by_metadata("user"))])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 

@@ -27,7 +27,8 @@ class PreferZone:
 
     Example:
         ```python
-        rpcfw.connect(url, routers=[PreferZone("eu")])
+        options = rpcfw.ClusterOptions(routers=[PreferZone("eu")])
+        rpcfw.connect(registry, cluster=options)
         ```
     """
 

@@ -66,7 +66,7 @@ class AccessLog(Observer):
         if not 0 <= sample_ratio <= 1:
             raise ValueError(f"sample_ratio={sample_ratio!r} must be from 0 (errors only) to 1 (all calls)")
         if isinstance(metadata, str):
-            raise TypeError(f"metadata={metadata!r} is one name: write metadata=[{metadata!r}]")
+            raise TypeError(f"metadata={metadata!r} must be a list of names: write metadata=[{metadata!r}]")
         self.sides = sides
         self._logger = logging.getLogger(logger) if isinstance(logger, str) else logger
         self._sample_ratio = sample_ratio

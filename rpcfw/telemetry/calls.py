@@ -23,8 +23,8 @@ MAX_METHODS = 10_000
 _TRAFFIC = (  # bytes are only counted on servers, to keep clients fast
     ("request", "By", "Bytes of encoded arguments, streams included."),
     ("reply", "By", "Bytes of encoded results, streams included."),
-    ("items_sent", "", "Items of streams that this side sent."),
-    ("items_received", "", "Items of streams that this side received."),
+    ("items_sent", "", "Stream items sent."),
+    ("items_received", "", "Stream items received."),
 )
 
 
@@ -223,7 +223,7 @@ class CallMetrics(Observer):
             f"rpcfw.{side}.refused_calls",
             MetricKind.COUNTER,
             "",
-            "Calls that reached no handler: bad arguments, a limit, an unknown method, or a middleware.",
+            "Calls rejected before reaching a handler: invalid arguments, a limit, an unknown method, or middleware.",
             (*own, "rpc.status_code"),
             [
                 Point({**about, "rpc.status_code": code.name}, number)

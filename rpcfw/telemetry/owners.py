@@ -55,7 +55,7 @@ class Owners:
             "rpcfw.client.cluster_events",
             MetricKind.COUNTER,
             "",
-            "What happened to the nodes that clients know.",
+            "Cluster events observed by clients.",
             ("event",),
             [Point({"event": kind.value}, events[kind]) for kind in EventKind],
         )
@@ -77,7 +77,7 @@ class Owners:
             "rpcfw.client.open_breakers",
             MetricKind.GAUGE,
             "",
-            "Circuit breakers that do not let all calls pass, of nodes and of their methods.",
+            "Node and method circuit breakers that are open or half-open.",
             points=[Point({}, sum(_open_breakers(node) for node in nodes))],
         )
 
@@ -109,13 +109,13 @@ def _of_servers(servers: list[Server]) -> Iterator[Measurement]:
         ("running", "Running handlers.", sum(server.running for server in servers)),
         (
             "max_running",
-            "The limit of running handlers.",
+            "Maximum number of running handlers.",
             sum(server.limits.max_running for server in servers),
         ),
         ("connections", "Connected clients.", sum(server.connections for server in servers)),
         (
             "max_connections",
-            "The limit of connected clients.",
+            "Maximum number of connected clients.",
             sum(server.limits.max_connections for server in servers),
         ),
     ):

@@ -106,14 +106,14 @@ class Runtime:
             "rpcfw.event_loop.lag",
             MetricKind.HISTOGRAM,
             "s",
-            f"How late timers fired, measured every {INTERVAL_S:g} s: while a loop lags, calls wait.",
+            f"Event loop lag, measured as the delay of a timer every {INTERVAL_S:g} s.",
             points=[Point({}, self._lags)],
         )
         yield Measurement(
             "rpcfw.event_loop.tasks",
             MetricKind.GAUGE,
             "",
-            "Tasks that have not ended.",
+            "Unfinished asyncio tasks.",
             points=[Point({}, sum(len(asyncio.all_tasks(loop)) for loop in loops))],
         )
         yield Measurement(

@@ -291,9 +291,9 @@ def test_all_states_are_told_in_order(make: Make) -> None:
     breaker.leave(9.0, breaker.enter(9.0), True)
     closed_again(breaker, 11.0)
     assert told[1:] == [
-        "open -> half-open: its time is over: calls pass as probes",
+        "open -> half-open: the open period ended; allowing probe calls",
         "half-open -> open: a probe failed; calls are refused for 2.0 s",
-        "open -> half-open: its time is over: calls pass as probes",
+        "open -> half-open: the open period ended; allowing probe calls",
         "half-open -> closed: probes succeeded: 2",
     ]
     assert told[0].startswith("closed -> open: ")

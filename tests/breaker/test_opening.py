@@ -163,8 +163,8 @@ def test_the_reason_has_the_numbers() -> None:
         breaker.on_change(lambda before, after, why: told.append(why.partition(";")[0]))
         feed(breaker, "++--")
     assert told == [
-        "of the last 4 calls in 30 s 2 failed",
-        "of the last 4 calls 2 failed",
+        "2 of the last 4 calls in 30 s failed",
+        "2 of the last 4 calls failed",
         "calls that failed in a row: 2",
     ]
 

@@ -154,7 +154,7 @@ def test_a_registry_that_takes_no_registrations_ends_it_with_the_reason(
     ("options", "said"),
     [
         (["--register", "nowhere://"], "'nowhere://' is not a registry"),
-        (["--register", "tcp://127.0.0.1:7000"], "tcp:// is where one server is"),
+        (["--register", "tcp://127.0.0.1:7000"], "tcp:// is the address of a single server"),
         (["--register", "static://127.0.0.1:1", "--label", "zone"], "--label 'zone' is not key=value"),
         (["--register", "static://127.0.0.1:1", "--advertise", "here"], "'here' is not an endpoint"),
         (["--weight", "3"], "--weight is about registration: name a registry with --register URL"),

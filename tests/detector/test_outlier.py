@@ -86,7 +86,7 @@ def test_a_sweep_tells_who_is_back() -> None:
     assert outlier.next_look() == 30.0
     assert outlier.sweep(30.0) == []
     assert outlier.next_look() == 31.0, "the time of a node comes before the next comparison"
-    assert outlier.sweep(31.0) == [EjectionDecision("a", False, 31.0, "its time is over")]
+    assert outlier.sweep(31.0) == [EjectionDecision("a", False, 31.0, "the ejection period ended")]
     assert outlier.sweep(31.0) == []
     assert outlier.next_look() == 40.0
 
@@ -272,7 +272,7 @@ def test_the_reason_of_a_bad_success_rate_has_the_numbers() -> None:
     outlier = fleet(5)
     rates(outlier, {"a": (60, 40), "b": (100, 0), "c": (100, 0), "d": (100, 0), "e": (100, 0)})
     assert outlier.sweep(10.0)[0].why == (
-        "60.0% of its calls succeeded, 92.0% on the average of 5 nodes; it gets no calls for 30 s"
+        "60.0% of its calls succeeded, compared with 92.0% across 5 nodes; it gets no calls for 30 s"
     )
 
 
@@ -324,7 +324,8 @@ def test_a_node_twenty_times_slower_than_the_others_is_ejected_where_that_is_ask
     print(decision)
     assert decision.node_id == "a"
     assert decision.why == (
-        "its calls took 100.0 ms on the average, 5.0 ms on the median of 5 nodes; it gets no calls for 30 s"
+        "its calls took 100.0 ms on average, compared with a median of 5.0 ms across 5 nodes; "
+        "it gets no calls for 30 s"
     )
     assert outlier.next_look() == 20.0
     outlier.sweep(40.0)

@@ -47,7 +47,7 @@ async def test_waits_double_and_after_the_last_attempt_a_call_is_given_up_with_a
     assert len(fleet.calls) == 4
     waits = [later - sooner for sooner, later in zip(fleet.times, fleet.times[1:], strict=False)]
     assert [round(wait / 5) for wait in waits] == [1, 2, 4]
-    assert caplog.messages == ["tests.Fleet/tell is given up after 3 deliveries: UNAVAILABLE: refused"]
+    assert caplog.messages == ["tests.Fleet/tell was dropped after 3 delivery attempts: UNAVAILABLE: refused"]
 
 
 @virtual_time
@@ -104,7 +104,7 @@ async def test_what_finds_the_queue_full_fails_and_says_so() -> None:
             assert await outcome(handler, call_of("tell", "hi")) is None
         error = await outcome(handler, call_of("tell", "hi"))
         assert isinstance(error, RpcError)
-        assert error.message == "refused (and the queue of 2 calls to be delivered later is full)"
+        assert error.message == "refused (the failback queue of 2 calls is full)"
         await asyncio.sleep(100)
         assert await outcome(handler, call_of("tell", "hi")) is None
 
@@ -139,7 +139,7 @@ async def test_closing_reports_and_returns_what_is_left_and_leaves_no_task(
     with caplog.at_level(logging.WARNING, "rpcfw"):
         left = await middleware.close()
     assert [call.arguments for call in left] == [("one",), ("two",)]
-    assert caplog.messages == ["2 calls were still to be delivered: 2 of tests.Fleet/tell"]
+    assert caplog.messages == ["closed with 2 undelivered calls: 2 of tests.Fleet/tell"]
     assert (middleware.queued, middleware.lost, fleet.running) == (0, 2, 0)
     assert len(asyncio.all_tasks()) == 1
     assert await middleware.close() == []

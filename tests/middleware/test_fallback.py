@@ -137,7 +137,7 @@ async def test_a_route_of_the_caller_is_told() -> None:
 
 @virtual_time
 async def test_a_value_is_no_fallback() -> None:
-    with pytest.raises(TypeError, match="'none'; give a function, or use Failsafe"):
+    with pytest.raises(TypeError, match="'none'; pass a function, or use Failsafe"):
         await Fallback({"tests.Fleet.get": "none"})(Fleet(a=fails()))(call_of("get", 1))
 
 
@@ -198,5 +198,5 @@ async def test_failsafe_tells_an_outage_once_a_second_with_the_number_of_failure
             await handler(call_of("get", 1))
             await asyncio.sleep(0.1)
     assert len(caplog.messages) == 3
-    assert caplog.messages[0].endswith("failed, and the caller goes on without it: UNAVAILABLE: unavailable")
+    assert caplog.messages[0].endswith("failed and the error was suppressed: UNAVAILABLE: unavailable")
     assert caplog.messages[1].endswith(" (and 9 more since the last such warning)")

@@ -416,7 +416,7 @@ def test_a_wrong_figure_is_named(wrong: dict[str, Any]) -> None:
 
 @virtual_time
 async def test_a_route_says_why_a_call_is_not_hedged() -> None:
-    for name, why in (("place", "it is not declared idempotent"), ("watch", "only unary calls are")):
+    for name, why in (("place", "it is not declared idempotent"), ("watch", "it is not a unary call")):
         route = CallRoute()
         await Hedge(0.05)(Fleet(a=answers("A", 0.1)))(call_of(name, 1, route=route))
         assert told(route) == [f"hedge: not hedged: {why}"]

@@ -205,8 +205,8 @@ async def test_a_key_that_comes_with_other_arguments_is_refused_and_nothing_runs
     other = msgspec.structs.replace(keyed("order 4711"), arguments=(2,))
     error = await outcome(handler, other)
     assert (error.code, error.executed) == (Code.INVALID_ARGUMENT, False)
-    assert "the key 'order 4711' belongs to a call with other arguments" in error.message
-    assert "a key of its own" in error.message
+    assert "the key 'order 4711' was already used with other arguments" in error.message
+    assert "a unique idempotency key" in error.message
     assert await handler(keyed("order 4711")) == "run 1"
     assert len(fleet.calls) == 1
 
@@ -287,7 +287,7 @@ async def test_a_repeated_call_of_another_memory_never_runs() -> None:
     for key in "kl":
         error = await outcome(restarted, keyed(key, again=cache.memory, span="1"))
         assert (error.code, error.executed, error.details) == (Code.ABORTED, True, {"outcome": "unknown"})
-        assert "the server has been restarted since" in error.message
+        assert "the server has been restarted or replaced" in error.message
     assert len(fleet.calls) == 1
 
 
@@ -300,7 +300,7 @@ async def test_a_repeated_call_that_may_have_been_forgotten_never_runs() -> None
     await handler(keyed("b"))  # and a, which came at 0, is forgotten
     error = await outcome(handler, keyed("a", again=cache.memory, span="10.2"))
     assert (error.code, error.details) == (Code.ABORTED, {"outcome": "unknown"})
-    assert "raise max_entries" in error.message
+    assert "increase max_entries" in error.message
     # one whose first attempt came later than all that is forgotten, by more than a message may take, cannot be it
     for span, code in (("10.0", Code.ABORTED), ("1.0", None)):
         await asyncio.sleep(MARGIN_S + 0.2 if code is None else 0.0)
@@ -348,7 +348,7 @@ async def test_where_too_many_calls_came_again_another_one_does_not_run() -> Non
     calls = [keyed(key, again=cache.memory, span="10.2") for key in "abc"]
     first, second, third = await asyncio.gather(*(outcome(handler, call) for call in calls))
     assert ({first, second}, third.code) == ({"run 1", "run 2"}, Code.ABORTED)
-    assert "raise max_entries" in third.message
+    assert "increase max_entries" in third.message
     await asyncio.sleep(601)
     assert await handler(keyed("d", again=cache.memory, span="0.1")) == "run 3"
 

@@ -82,7 +82,7 @@ def test_a_call_that_a_crash_cut_off_is_not_run_by_the_next_server(seed: int) ->
             host.crash()
             await asyncio.sleep(0.1)
             host.restart()
-            with pytest.raises(RpcError, match="has been restarted since") as caught:
+            with pytest.raises(RpcError, match="has been restarted or replaced") as caught:
                 await calling
             assert (caught.value.code, caught.value.executed) == (Code.ABORTED, None)
             assert await stub.take(3) == 30
@@ -171,7 +171,7 @@ def test_a_key_of_ones_own_is_refused_to_another_call_through_a_real_server() ->
             stub = rpcfw.with_options(client.stub(Till), metadata={":key": "order 4711"})
             assert [await stub.take(1), await stub.take(1)] == [10, 10]
             with pytest.raises(
-                RpcError, match="'order 4711' belongs to a call with other arguments"
+                RpcError, match="'order 4711' was already used with other arguments"
             ) as caught:
                 await stub.take(2)
             assert (caught.value.code, caught.value.executed) == (Code.INVALID_ARGUMENT, False)

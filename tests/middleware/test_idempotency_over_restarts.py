@@ -302,7 +302,7 @@ async def test_once_it_may_have_run_a_call_stays_with_its_server_whatever_comes(
 
 @virtual_time
 async def test_the_error_of_a_lost_call_says_once_that_its_server_does_not_remember() -> None:
-    hint = "its server does not remember calls: give the server middleware=[IdempotencyCache()]"
+    hint = "the server does not deduplicate calls; configure it with middleware=[IdempotencyCache()]"
     result, _ = await lose_then(answer, key=True)
     assert result.message.count(hint) == 1
 
@@ -382,7 +382,7 @@ async def test_a_route_says_that_attempts_go_on_until_the_deadline() -> None:
     notes = told(route)
     assert notes[1].startswith("retry: attempt 3 of 3 in ")
     assert notes[2].startswith("retry: attempt 4, until the deadline, in ")
-    assert notes[-1] == "retry: not repeated: the deadline leaves no time for it"
+    assert notes[-1] == "retry: not retried: not enough time remains before the deadline"
 
 
 def wrapped(handler: Handler) -> Handler:
@@ -398,7 +398,8 @@ def wrapped(handler: Handler) -> Handler:
 @pytest.mark.parametrize("between", [[], [Hedge()], [wrapped], [wrapped, Hedge()]])
 def test_keys_behind_the_retries_are_refused_as_they_would_protect_nothing(between: list[Middleware]) -> None:
     with pytest.raises(
-        ValueError, match=r"IdempotencyKeys must stand before Retry, middleware=\[IdempotencyKeys\(\), Retry"
+        ValueError,
+        match=r"IdempotencyKeys must come before Retry, as in middleware=\[IdempotencyKeys\(\), Retry",
     ):
         chain([Retry(), *between, IdempotencyKeys()], answer)
     chain([IdempotencyKeys(), *between, Retry()], answer)

@@ -100,11 +100,11 @@ async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
 @pytest.mark.parametrize(
     ("names", "words"),
     [
-        ((), "name the metadata"),
-        (("User",), "in lower case: 'user'"),
-        ((":key",), "':key' is rpcfw's own"),
+        ((), "requires at least one metadata name"),
+        (("User",), "lowercase metadata name: 'user'"),
+        ((":key",), "':key' is reserved by rpcfw"),
         ((":priority",), "use PropagatePriority"),
-        (("tenant", "on-behalf-of"), r"pose as any user further on; use rpcfw.auth.OnBehalf\(\)"),
+        (("tenant", "on-behalf-of"), r"impersonate any user; use rpcfw.auth.OnBehalf\(\)"),
     ],
 )
 def test_a_name_that_cannot_be_handed_on_is_refused(names: tuple[str, ...], words: str) -> None:

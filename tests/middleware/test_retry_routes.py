@@ -57,18 +57,18 @@ async def test_a_route_of_the_caller_is_used_and_told_what_was_decided() -> None
 @pytest.mark.parametrize(
     ("name", "act", "options", "why"),
     [
-        ("get", fails(Code.NOT_FOUND), {}, "NOT_FOUND is an answer"),
-        ("get", lost, {"attempts": 1}, "it has one attempt"),
-        ("get", refuses(details={"retry_after_s": 3.0}), {}, "the same would fail for 3.0 s"),
+        ("get", fails(Code.NOT_FOUND), {}, "NOT_FOUND is not retryable"),
+        ("get", lost, {"attempts": 1}, "retries are disabled"),
+        ("get", refuses(details={"retry_after_s": 3.0}), {}, "the required delay of 3.0 s"),
         (
             "get",
             refuses(details={"retry_after_s": 30.0}),
             {"max_wait_s": 60.0},
-            "the deadline leaves no time for it",
+            "not enough time remains before the deadline",
         ),
         ("get", lost, {"budget": RetryBudget(reserve=0)}, "the retry budget is used up"),
-        ("get", TOO_LARGE, {}, "this process would refuse it again"),
-        ("get", fails(Code.RESOURCE_EXHAUSTED, executed=True), {}, "it has run, and failed there"),
+        ("get", TOO_LARGE, {}, "the client would reject it again"),
+        ("get", fails(Code.RESOURCE_EXHAUSTED, executed=True), {}, "the call ran on the server and failed"),
         ("place", lost, {}, HINT),
     ],
 )
@@ -80,7 +80,7 @@ def test_a_route_learns_why_a_call_is_not_repeated(
         fleet, route = Fleet(a=act), CallRoute()
         assert isinstance(await outcome(retry(**options)(fleet), call_of(name, 1, route=route)), RpcError)
         assert len(fleet.calls) == 1
-        assert told(route)[0].startswith(f"retry: not repeated: {why}")
+        assert told(route)[0].startswith(f"retry: not retried: {why}")
 
     scenario()
 
@@ -89,13 +89,13 @@ def test_a_route_learns_why_a_call_is_not_repeated(
 async def test_the_last_attempt_is_told_as_such() -> None:
     route = CallRoute()
     await outcome(retry(2)(Fleet(a=lost)), call_of("get", 1, route=route))
-    assert told(route)[-1] == "retry: not repeated: this was the last of 2 attempts"
+    assert told(route)[-1] == "retry: not retried: this was the last of 2 attempts"
 
 
 @virtual_time
 async def test_a_call_that_idempotence_would_have_repeated_says_so_once() -> None:
     error = await outcome(retry()(retry()(Fleet(a=lost))), call_of("place", 1))
-    assert error.message == f"lost (not repeated: {HINT})"
+    assert error.message == f"lost (not retried: {HINT})"
     assert (await outcome(retry()(Fleet(a=lost)), call_of("get", 1))).message == "lost"
     assert (await outcome(retry()(Fleet(a=refuses())), call_of("place", 1))).message == "refused"
     assert (await outcome(retry(1)(Fleet(a=lost)), call_of("place", 1))).message == "lost"
@@ -106,8 +106,8 @@ async def test_a_call_that_idempotence_would_have_repeated_says_so_once() -> Non
 async def test_an_error_says_that_the_budget_ended_the_retries() -> None:
     spent = RetryBudget(reserve=1, ratio=0)
     error = await outcome(retry(budget=spent)(retry(budget=spent)(Fleet(a=lost))), call_of("get", 1))
-    why = "the retry budget is used up, as too many calls have failed lately; see Retry(budget=...)"
-    assert error.message == f"lost (not repeated: {why})", "said once, also by two in a row"
+    why = "the retry budget is used up because too many recent calls failed; see Retry(budget=...)"
+    assert error.message == f"lost (not retried: {why})", "said once, also by two in a row"
 
 
 @virtual_time

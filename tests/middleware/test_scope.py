@@ -100,7 +100,7 @@ def test_a_mistake_is_told_when_it_is_built(make: Any, error: type[Exception], w
 
 
 def test_keys_for_one_interface_must_stand_before_the_retries_too() -> None:
-    with pytest.raises(ValueError, match="IdempotencyKeys must stand before Retry"):
+    with pytest.raises(ValueError, match="IdempotencyKeys must come before Retry"):
         rpcfw.connect("mem://x", middleware=[Retry(), only_for(Orders, IdempotencyKeys())])
 
 

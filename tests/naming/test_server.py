@@ -170,7 +170,7 @@ async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: Virtu
     ("arguments", "code", "why"),
     [
         (("a", 1, ["{}"], []), Code.INVALID_ARGUMENT, "not a registration"),
-        (("a", 1, ["x" * 5000], []), Code.INVALID_ARGUMENT, "5,000 bytes is over 4,096"),
+        (("a", 1, ["x" * 5000], []), Code.INVALID_ARGUMENT, "5,000 bytes exceeds the limit of 4,096"),
         (("", 1, [], []), Code.INVALID_ARGUMENT, "lease '' must be printable text of 1 to 64"),
         (("x" * 65, 1, [], []), Code.INVALID_ARGUMENT, "must be printable text"),
         (("a", 1, [], [Claim("a\nb", 1, text())]), Code.INVALID_ARGUMENT, r"name 'a\\nb' must be printable"),
@@ -180,7 +180,7 @@ async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: Virtu
         (
             ("a", 1, ['{"service": "shop.Orders", "endpoint": "unix:///run/x"}'], []),
             Code.INVALID_ARGUMENT,
-            "not an address on a network",
+            "not a network address",
         ),
     ],
 )

@@ -19,7 +19,7 @@ async def test_what_was_answered_survives_sigkill_of_a_leader(tmp_path):
     async with running([*servers.values()]), rpcfw.connect(*voters) as client:
         words, route = client.stub(WordService), rpcfw.CallRoute()
         assert await rpcfw.with_options(words, route=route).add("a") == 1
-        leader = next((voter for voter in voters if f"sent on to {voter}" in str(route)), None)
+        leader = next((voter for voter in voters if f"redirected to {voter}" in str(route)), None)
         leader = leader or next(voter for voter in voters if f"balancer  {voter}" in str(route))
         await servers.pop(leader).kill()
         assert await words.add("b") == 2

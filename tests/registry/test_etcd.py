@@ -143,7 +143,7 @@ async def test_a_lease_that_was_revoked_is_made_again(
 @pytest.mark.parametrize(
     ("endpoint", "why"),
     [
-        ("unix:///run/shop.sock", "not an address on a network"),
+        ("unix:///run/shop.sock", "not a network address"),
         ("tcp://0.0.0.0:7000", "an address to listen on, not to connect to"),
         (f"tcp://127.0.0.1:7000?note={'x' * 5000}", "over 4,096"),
     ],
@@ -302,7 +302,7 @@ async def test_what_is_not_etcd_is_named() -> None:
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     registry = EtcdRegistry([f"http://127.0.0.1:{port}"])
-    with pytest.raises(RpcError, match=f"etcd at http://127.0.0.1:{port} sent an answer that is not etcd's"):
+    with pytest.raises(RpcError, match=f"etcd at http://127.0.0.1:{port} sent an invalid response"):
         await registry.services()
     await registry.close()
     server.close()

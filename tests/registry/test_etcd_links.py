@@ -147,11 +147,11 @@ async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -
 @pytest.mark.parametrize(
     ("login", "why"),
     [
-        ("", "user name is empty; give user and password in the URL: etcd://USER:PASSWORD@HOST"),
-        ("ada:wrong@", "authentication failed, .*; check user and password in the URL"),
+        ("", "user name is empty; add the user and password to the URL: etcd://USER:PASSWORD@HOST"),
+        ("ada:wrong@", "authentication failed, .*; check the user and password in the URL"),
         (
             "bob:secret@",
-            "permission denied; grant a role of this user the keys: etcdctl role grant-permission",
+            "permission denied; grant access to one of the user's roles: etcdctl role grant-permission",
         ),
     ],
 )
@@ -198,8 +198,8 @@ async def test_a_failure_of_tls_is_told_as_one(certificates: Path) -> None:
     with tls_etcd(certificates, "elsewhere.example") as (etcd, port):
         await etcd.start()
         for at, why in {
-            port: "its certificate was refused: .*not valid for '127.0.0.1'; name the host as the certificate",
-            etcd.port: "it closed the connection during the TLS handshake; is it etcd 3.4 or later, with TLS",
+            port: "its certificate was refused: .*not valid for '127.0.0.1'; use the host name in the certificate",
+            etcd.port: "it closed the connection during the TLS handshake; check that it is etcd 3.4 or later",
         }.items():
             registry = open_registry(f"etcd://127.0.0.1:{at}?ca={certificates / 'ca.pem'}")
             with pytest.raises(RpcError, match=why):
@@ -214,7 +214,7 @@ async def test_a_server_that_ends_the_handshake_is_told_so_whether_it_closes_or_
     with hanging_up(reset=reset) as port:
         registry = open_registry(f"etcd://127.0.0.1:{port}?ca={certificates / 'ca.pem'}")
         with pytest.raises(
-            RpcError, match=r"it closed the connection during the TLS handshake; is it etcd 3\.4"
+            RpcError, match=r"it closed the connection during the TLS handshake; check that it is etcd 3\.4"
         ):
             await registry.services()
         await registry.close()
@@ -230,7 +230,7 @@ async def test_an_etcd_that_asks_for_certificates_is_given_one(certificates: Pat
         assert await with_one.services() == frozenset()
         await with_one.close()
         without = open_registry(url)
-        with pytest.raises(RpcError, match=r"asks? for a certificate \(cert=, key=\)"):
+        with pytest.raises(RpcError, match=r"certificate \(cert=, key=\)"):
             await without.services()
         await without.close()
 

@@ -138,14 +138,14 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         ("s.json", '{"services": {\n "a": [}}', "line 2: Expecting value"),
         ("s.toml", "", "line 1: lacks the table 'services'"),
         ("s.json", "[]", "line 1: lacks the table 'services'"),
-        ("s.toml", "[services]\n[service]\n", "line 2: 'service' is not known here"),
+        ("s.toml", "[services]\n[service]\n", "line 2: 'service' is not a valid key"),
         (
             "s.toml",
             '[services]\n"a" = []\n"b" = [\n"tcp://x"]',
             "line 4: b: 'tcp://x' lacks a host or a port",
         ),
-        ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not known here"),
-        ("s.toml", '[services."a"]\nversion = 2\n', "line 2: a: version 2 must be a text"),
+        ("s.toml", '[services."a"]\nendpoint = []\n', "line 2: a: 'endpoint' is not a valid key"),
+        ("s.toml", '[services."a"]\nversion = 2\n', "line 2: a: version 2 must be a string"),
         ("s.toml", '[services]\n"a" = "tcp://x:1"\n', "line 2: a: 'tcp://x:1' must be a list of URLs"),
         pytest.param("s.json", "[" * 1_000_000, "values are nested too deeply", id="nested"),
         ("s.toml", "\n\nx = '\xff'", "line 3: not UTF-8: x = '\\xff'; save it as UTF-8"),
@@ -169,7 +169,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         ),
         ("s.json", '{"services": {\n"a": [],\n"a": []}}', "line 3: 'a' appears twice; keep one of them"),
         ("s.toml", '[services]\n"a" = []\n"a " = []\n', "a: it is listed twice; keep one of them"),
-        ("s.toml", "[Services]\n", "line 1: 'Services' is not known here; 'services' is"),
+        ("s.toml", "[Services]\n", "line 1: 'Services' is not a valid key; expected 'services'"),
         ("s.toml", "format = 2\n[services]\n", "line 1: written by a newer rpcfw: its format is 2"),
         ("s.toml", "#" * (MAX_FILE_BYTES + 1), f"is larger than {MAX_FILE_BYTES:,} bytes"),
     ],
@@ -344,11 +344,11 @@ async def test_a_refused_registration_names_the_file_and_the_service(tmp_path: P
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("file://services.toml", "a file is an absolute path with three slashes"),
+        ("file://services.toml", "expected an absolute path with three slashes"),
         ("file:///etc/services.yaml", "does not end in .toml or .json"),
         ("file:///etc/services.toml?interval_s=0", "interval_s=0.0 must be above 0"),
         ("file:///etc/services.toml?interval_s=soon", "'soon'"),
-        ("file:///etc/services.toml?every=1", "'every' is not an option of a file; interval_s is"),
+        ("file:///etc/services.toml?every=1", "'every' is not a valid option; only interval_s is supported"),
     ],
 )
 def test_a_wrong_url_is_refused_with_the_fix(url: str, message: str) -> None:

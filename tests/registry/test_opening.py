@@ -63,7 +63,7 @@ async def test_another_distribution_adds_a_scheme_but_takes_none() -> None:
     assert entry.endpoint.address == "tcp://10.0.0.1:1"
     assert is_registry_url("consul://10.0.0.1:8500")
     assert not is_registry_url("tcp://10.0.0.1:7000")
-    with pytest.raises(ValueError, match="tcp:// is where one server is"):
+    with pytest.raises(ValueError, match="tcp:// is the address of a single server"):
         open_registry("tcp://10.0.0.1:7000")
     with pytest.raises(ValueError, match="start it with one of consul://, dns://"):
         open_registry("nacos://10.0.0.1")
@@ -85,7 +85,7 @@ def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
         importlib.metadata, "entry_points", lambda *, group: importlib.metadata.EntryPoints(points)
     )
     named = rf"consul:// is opened by '{__name__}:lacking', an entry point in rpcfw.registries, which "
-    with pytest.raises(ImportError, match=f"{named}lacks something: No module named 'consul'"):
+    with pytest.raises(ImportError, match=f"{named}is missing a dependency: No module named 'consul'"):
         open_registry("consul://import")
     with pytest.raises(ValueError, match=f"{named}failed: TypeError: no lease"):
         open_registry("consul://type")
@@ -101,8 +101,8 @@ def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
         ("zerconf://", "did you mean zeroconf://?"),
         ("nacos://10.0.0.1", "start it with one of dns://, etcd://, file://, redis://"),
         ("shop", "'shop' is not a registry"),
-        ("tcp://10.0.0.1:7000", "tcp:// is where one server is"),
-        ("memory://shop", "one in memory is made as an object, MemoryRegistry(store)"),
+        ("tcp://10.0.0.1:7000", "tcp:// is the address of a single server"),
+        ("memory://shop", "pass a MemoryRegistry(store) object instead of a URL"),
     ],
 )
 def test_an_unknown_scheme_is_refused_with_those_that_are_known(url: str, message: str) -> None:

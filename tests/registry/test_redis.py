@@ -238,9 +238,9 @@ async def test_a_password_is_never_told(place: ServerPlace, redis: Redis) -> Non
     ("url", "why"),
     [
         ("redis://127.0.0.1/0?ttl=3", "unknown option ttl"),
-        ("redis://127.0.0.1/shop", "the path is the number of a database"),
+        ("redis://127.0.0.1/shop", "the path must be a database number"),
         ("redis://127.0.0.1/0?lease_s=-1", "lease_s='-1' must be a number of seconds"),
-        ("redis://127.0.0.1/0?ca=ca.pem", "ca is for TLS"),
+        ("redis://127.0.0.1/0?ca=ca.pem", "ca requires TLS"),
     ],
 )
 def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
@@ -262,7 +262,7 @@ async def test_a_redis_that_is_away_or_is_no_redis_is_reported_with_the_fix() ->
     other = await asyncio.start_server(hang_up, "127.0.0.1", 0)
     port = other.sockets[0].getsockname()[1]
     registry = RedisRegistry(f"redis://127.0.0.1:{port}")
-    with pytest.raises(RpcError, match="is it a Redis server, with TLS"):
+    with pytest.raises(RpcError, match="check that it is a Redis server"):
         await registry.services()
     await registry.close()
     other.close()

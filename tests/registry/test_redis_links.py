@@ -90,7 +90,7 @@ async def test_a_redis_that_asks_for_certificates_is_given_one(certificates: Pat
         assert await with_one.services() == frozenset()
         await with_one.close()
         without = open_registry(url)
-        with pytest.raises(RpcError, match=r"asks? for a certificate \(cert=, key=\)"):
+        with pytest.raises(RpcError, match=r"certificate \(cert=, key=\)"):
             await without.services()
         await without.close()
 
@@ -99,7 +99,9 @@ async def test_a_redis_that_asks_for_certificates_is_given_one(certificates: Pat
 async def test_a_certificate_for_another_host_is_refused_by_name(certificates: Path) -> None:
     async with tls_redis(certificates, "elsewhere.example") as port:
         registry = open_registry(f"rediss://localhost:{port}?ca={certificates / 'ca.pem'}")
-        with pytest.raises(RpcError, match=r"not valid for 'localhost'; name the host as the certificate"):
+        with pytest.raises(
+            RpcError, match=r"not valid for 'localhost'; use the host name in the certificate"
+        ):
             await registry.services()
         await registry.close()
 
@@ -108,7 +110,7 @@ async def test_a_certificate_for_another_host_is_refused_by_name(certificates: P
 async def test_a_certificate_of_an_unknown_authority_is_told_with_the_option(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost") as port:
         registry = open_registry(f"rediss://localhost:{port}")
-        with pytest.raises(RpcError, match=r"its certificate was refused: .*; give the root certificate"):
+        with pytest.raises(RpcError, match=r"its certificate was refused: .*; pass the root certificate"):
             await registry.services()
         await registry.close()
 
@@ -121,7 +123,7 @@ def test_a_file_that_tls_cannot_use_is_named(scheme: str, certificates: Path) ->
         "ca=gone.pem": "ca=gone.pem cannot be used: no such file or directory",
         f"ca={certificates / 'no.pem'}": "no.pem cannot be used: no certificate or crl found",
         f"cert={client}&key={ca}": f"cert={client} with key={ca} cannot be used: ",
-        f"key={client}": "key belongs to a certificate: name it with cert=FILE",
+        f"key={client}": "key requires a certificate: add cert=FILE",
     }.items():
         with pytest.raises(ValueError, match=re.escape(why)):
             open_registry(f"{scheme}://localhost?{options}")
@@ -278,9 +280,7 @@ async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() 
 async def test_a_server_that_is_only_a_replica_is_named() -> None:
     async with primary_and_replica() as (_, replica):
         registry = RedisRegistry(f"redis://127.0.0.1:{replica.port}", timeout_s=3.0)
-        with pytest.raises(
-            RpcError, match="is a replica, which takes no changes; name the primary, or Sentinels"
-        ):
+        with pytest.raises(RpcError, match="is a read-only replica; connect to the primary or its Sentinels"):
             async with registry.register(registration()):
                 pass
         await registry.close()
@@ -344,10 +344,10 @@ async def test_a_registration_whose_lease_ran_out_in_an_outage_stays_known_until
     [
         (
             "~shop:* &shop:changes",
-            f"forbids this user commands: .*eval.*ACL SETUSER NAME {re.escape(COMMANDS)}",
+            f"denies this user access to commands: .*eval.*ACL SETUSER NAME {re.escape(COMMANDS)}",
         ),
-        ("~shop:* &shop:changes +eval", r"forbids this user commands: .*ACL SETUSER NAME \+@read"),
-        ("~x:* &shop:changes +@all", r"forbids this user the keys: .*ACL SETUSER NAME ~shop:\*"),
+        ("~shop:* &shop:changes +eval", r"denies this user access to commands: .*ACL SETUSER NAME \+@read"),
+        ("~x:* &shop:changes +@all", r"denies this user access to the keys: .*ACL SETUSER NAME ~shop:\*"),
     ],
 )
 async def test_a_permission_that_a_user_lacks_is_named(rules: str, why: str) -> None:
@@ -366,10 +366,10 @@ async def test_a_permission_that_a_user_lacks_is_named(rules: str, why: str) -> 
     [
         ("User keeper has no permissions to run the 'eval' command", "commands"),
         ("No permissions to access a key", "the keys"),
-        ("No permissions to access a channel", "the channel of changes"),
+        ("No permissions to access a channel", "the changes channel"),
         (
             "this user has no permissions to access one of the channels used as arguments",
-            "the channel of changes",
+            "the changes channel",
         ),
     ],
 )
@@ -379,14 +379,14 @@ def test_each_wording_of_a_missing_permission_is_understood(said: str, missing: 
         "h", "rpcfw", ResponseError(f"ACL failure in script: {said} script: 9ac9, on @user_script:2.")
     )
     for error in (outside, inside):
-        assert str(error).startswith(f"redis at h forbids this user {missing}: ")
+        assert str(error).startswith(f"redis at h denies this user access to {missing}: ")
 
 
 def test_a_replica_is_known_by_the_error_of_a_script_before_redis_7() -> None:
     said = (
         "Error running script (call to f_9ac9): @user_script:33: -READONLY You can't write against a replica."
     )
-    assert "is a replica, which takes no changes" in str(unavailable("h", "rpcfw", ResponseError(said)))
+    assert "is a read-only replica" in str(unavailable("h", "rpcfw", ResponseError(said)))
 
 
 @pytest.mark.integration
@@ -400,7 +400,7 @@ async def test_without_the_channel_all_works_and_the_missing_permission_is_told(
         await server.ask(command("ACL", "SETUSER", "ada", "on", ">secret", *rules.split()))
         url = f"redis://ada:secret@127.0.0.1:{server.port}"
         member, client = open_registry(url), open_registry(url)
-        fix = "forbids this user the channel of changes: .*ACL SETUSER NAME &rpcfw:changes"
+        fix = "denies this user access to the changes channel: .*ACL SETUSER NAME &rpcfw:changes"
         async with member.register(registration()):
             assert re.search(fix, member.problem)
             await until(client, registration())

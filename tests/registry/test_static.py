@@ -57,7 +57,7 @@ async def test_a_list_of_urls_offers_every_service_with_weights_and_labels() -> 
             "tcp://10.0.0.1:7000?weight=3&zone=a",
             "unix:///run/shop.sock",
         ]
-    with pytest.raises(RpcError, match="listed for services of any name") as caught:
+    with pytest.raises(RpcError, match="cannot list the services of wildcard endpoints") as caught:
         await registry.services()
     assert caught.value.code is Code.UNIMPLEMENTED
     await registry.close()
@@ -103,7 +103,7 @@ async def test_a_url_lists_addresses() -> None:
         (["tcp://10.0.0.1:1", "tcp://10.0.0.1:1?weight=2"], "*: tcp://10.0.0.1:1 is listed twice"),
         ({"shop.Orders": "tcp://10.0.0.1:7000"}, "shop.Orders: 'tcp://10.0.0.1:7000' must be a list of URLs"),
         ({"shop.Orders": [7000]}, "shop.Orders: 7000 is not an endpoint"),
-        ([f"mem://{number}" for number in range(4097)], "4,097 endpoints are more than 4,096"),
+        ([f"mem://{number}" for number in range(4097)], "4,097 endpoints exceed the limit of 4,096"),
     ],
 )
 def test_what_cannot_be_used_is_refused_by_name(listed: list[str], message: str) -> None:

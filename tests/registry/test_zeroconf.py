@@ -130,7 +130,7 @@ async def test_the_name_of_a_host_is_told_as_its_address(place: NetworkPlace) ->
 @pytest.mark.parametrize(
     ("endpoint", "why"),
     [
-        ("unix:///run/shop.sock", "not an address on a network"),
+        ("unix:///run/shop.sock", "not a network address"),
         (
             f"tcp://127.0.0.1:7000?note={'x' * 300}",
             "note takes 307 bytes in DNS with its name, more than 255",
@@ -324,7 +324,7 @@ async def test_a_network_without_multicast_is_a_problem_with_a_fix(
                 broken.setattr(Zeroconf, "async_send", nothing)
                 broken.setattr(OneShotQuerier, "query", nothing)
                 with pytest.raises(
-                    RpcError, match=r"packets that are sent there do not arrive; .* use another registry"
+                    RpcError, match=r"sent packets are not received; .* use another registry"
                 ) as caught:
                     async with server.register(registration(7002)):
                         pass
@@ -349,7 +349,7 @@ async def test_an_interface_that_this_host_has_not_is_a_problem() -> None:
     ("url", "why"),
     [
         ("zeroconf://eth0", "neither 'all' nor an address of this host"),
-        ("zeroconf://0.0.0.0", "write zeroconf://all"),
+        ("zeroconf://0.0.0.0", "use zeroconf://all"),
         ("zeroconf://127.0.0.1:5353", "may only have an interface"),
         ("zeroconf://?ttl_s=600", "must be from 1 to 120 seconds"),
         ("zeroconf://?group=" + "x" * 64, "longer than 63 bytes"),

@@ -116,7 +116,7 @@ class IdempotencyCache:
         if memory is None:
             return None
         if memory != self._store.memory:
-            raise unknown_outcome(call.method, "the server has been restarted since, or it is another one")
+            raise unknown_outcome(call.method, "the server has been restarted or replaced")
         try:
             span_s = float(metadata.get(SPAN, ""))
         except ValueError:
@@ -171,7 +171,7 @@ class IdempotencyCache:
         try:
             await self._store.finish(key, method, msgspec.structs.replace(outcome, digest=digest))
         except Exception as problem:
-            logger.warning("the outcome of a call of %s is not remembered: %s", method.path, problem)
+            logger.warning("could not store the outcome of a call to %s: %s", method.path, problem)
 
 
 class _Run:

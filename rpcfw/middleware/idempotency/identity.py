@@ -39,7 +39,7 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:
     if len(key) > _MAX_KEY_BYTES:
         raise RpcError(
             Code.INVALID_ARGUMENT,
-            f"{call.method.path}: a key of {len(key):,} bytes is over the {_MAX_KEY_BYTES} that a key may have",
+            f"{call.method.path}: the idempotency key is {len(key):,} bytes long; the maximum is {_MAX_KEY_BYTES}",
             executed=False,
         )
     if not key:
@@ -72,8 +72,8 @@ def reused_key(call: Call) -> RpcError:
             key = key.decode()
     return RpcError(
         Code.INVALID_ARGUMENT,
-        f"{call.method.path}: the key {key!r} belongs to a call with other arguments that came before, and this one "
-        "has not run; give each call a key of its own",
+        f"{call.method.path}: the key {key!r} was already used with other arguments, so this call "
+        "was not run; use a unique idempotency key for each call",
         executed=False,
     )
 

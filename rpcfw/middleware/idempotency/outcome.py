@@ -30,7 +30,7 @@ def unknown(method: MethodSpec, why: str) -> Outcome:
 
 def unknown_outcome(method: MethodSpec, why: str) -> RpcError:
     """Create the `ABORTED` error for a call that may or may not have run."""
-    message = f"{method.path}: what became of the first attempt of this call cannot be known: {why}"
+    message = f"{method.path}: the outcome of the first attempt of this call is unknown: {why}"
     return RpcError(Code.ABORTED, message, {"outcome": "unknown"}, executed=True)
 
 

@@ -86,7 +86,7 @@ class MemoryIdempotencyStore:
         rng: random.Random | None = None,
     ) -> None:
         if not keep_s >= MARGIN_S:
-            raise ValueError(f"keep_s={keep_s!r} must be at least {MARGIN_S:g}: a message may be slow")
+            raise ValueError(f"keep_s={keep_s!r} must be at least {MARGIN_S:g} to allow for delayed messages")
         if max_entries < 2 or max_bytes < 2 * _ENTRY_BYTES:
             raise ValueError(f"{max_entries=} must be at least 2, {max_bytes=} at least {2 * _ENTRY_BYTES}")
         self.memory = f"{(rng or new_rng()).getrandbits(64):016x}"
@@ -113,14 +113,12 @@ class MemoryIdempotencyStore:
         if known is not None:
             return known.outcome
         if key in self._running:
-            return unknown(method, "it runs elsewhere")
+            return unknown(method, "it is still running elsewhere")
         if since is not None:
             if self._forgotten_at is not None and since <= self._forgotten_at:
-                return unknown(
-                    method, "outcomes of that time have been forgotten; raise max_entries or keep_s"
-                )
+                return unknown(method, "its outcome may have been evicted; increase max_entries or keep_s")
             if len(repeats.entries) + self._running_repeats >= repeats.max_entries:
-                return unknown(method, "too many calls came again lately; raise max_entries")
+                return unknown(method, "too many calls were retried recently; increase max_entries")
             self._running_repeats += 1
         self._running[key] = (now, since is not None)
         return None

@@ -97,7 +97,7 @@ class DnsRegistry:
         parts = urlsplit(url)
         name, _, port = unquote(parts.path).removeprefix("/").partition(":")
         if not name or "/" in name:
-            raise ValueError("after the name server comes a name: dns:///shop.example:7000")
+            raise ValueError("expected a DNS name as the path, as in dns:///shop.example:7000")
         if port and not (port.isascii() and port.isdigit()):
             raise ValueError(f"port {port!r} must be a number from 1 to 65535")
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
@@ -122,7 +122,7 @@ class DnsRegistry:
         """Return a context manager that raises `FAILED_PRECONDITION`, because this registry is read-only."""
         return RefusedRegistration(
             f"{registration.endpoint.address} cannot be registered in DNS: add a record to {self._name} at its name "
-            "server, or use a registry that servers can register at, such as zeroconf://"
+            "server, or use a writable registry, such as zeroconf://"
         )
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
@@ -143,7 +143,7 @@ class DnsRegistry:
         """Raise `RpcError` with `UNIMPLEMENTED`, because DNS cannot list services."""
         raise RpcError(
             Code.UNIMPLEMENTED,
-            f"DNS does not list services; ask a server at {self._name} for its own",
+            f"DNS does not list services; query a server at {self._name} directly",
             executed=False,
         )
 

@@ -53,14 +53,14 @@ class DnsOptions:
     def __post_init__(self) -> None:
         if self.scheme not in NETWORK_SCHEMES:
             raise ValueError(
-                f"scheme={self.scheme!r} has no addresses in DNS: use one of {', '.join(NETWORK_SCHEMES)}"
+                f"scheme={self.scheme!r} is not supported with DNS: use one of {', '.join(NETWORK_SCHEMES)}"
             )
         if self.family not in _FAMILIES:
             raise ValueError(f"family={self.family!r} must be one of {', '.join(_FAMILIES)}")
         if not 0 < self.min_ttl_s <= self.max_ttl_s:
             raise ValueError(
-                f"min_ttl_s={self.min_ttl_s:g} and max_ttl_s={self.max_ttl_s:g}: the first must be above 0, and the "
-                "second no less"
+                f"min_ttl_s={self.min_ttl_s:g} and max_ttl_s={self.max_ttl_s:g}: "
+                "expected 0 < min_ttl_s <= max_ttl_s"
             )
 
 

@@ -18,13 +18,15 @@ _TRIED_ELSEWHERE = frozenset({1, 4, 8, 13, 14})
 """gRPC codes after which another member is tried: cancelled, deadline, exhausted, internal, unavailable."""
 _NO_USER, _OLD_TOKEN = "user name is empty", "revision of auth store is old"
 _FIXES = {
-    _NO_USER: "; give user and password in the URL: etcd://USER:PASSWORD@HOST",
-    "authentication failed": "; check user and password in the URL, or ETCDCTL_USER of the environment",
+    _NO_USER: "; add the user and password to the URL: etcd://USER:PASSWORD@HOST",
+    "authentication failed": "; check the user and password in the URL or in ETCDCTL_USER",
     "permission denied": (
-        "; grant a role of this user the keys: etcdctl role grant-permission ROLE readwrite --prefix PREFIX/"
+        "; grant access to one of the user's roles: etcdctl role grant-permission ROLE readwrite --prefix PREFIX/"
     ),
 }
-_WHAT = "is it etcd 3.4 or later, with TLS (ca=) or not, and does it ask for a certificate (cert=, key=)?"
+_WHAT = (
+    "check that it is etcd 3.4 or later, and check the TLS (ca=) and client certificate (cert=, key=) options"
+)
 _GATEWAY_OFF = (
     "has no JSON gateway at /v3: set enable-grpc-gateway: true in its configuration file, where etcd 3.4 leaves it "
     "off, and use etcd 3.4 or later"
@@ -76,12 +78,12 @@ async def translated(url: str) -> AsyncIterator[None]:
     try:
         yield
     except TimeoutError:
-        raise StoreUnavailable(f"etcd at {url} does not answer in time") from None
+        raise StoreUnavailable(f"etcd at {url} did not respond in time") from None
     except (aiohttp.ClientError, OSError, EOFError) as error:
         raise StoreUnavailable(f"etcd at {url} cannot be reached: {_trouble(error)}") from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StoreUnavailable(
-            f"etcd at {url} sent an answer that is not etcd's: {error}; is it etcd 3.4 or later?"
+            f"etcd at {url} sent an invalid response: {error}; is it etcd 3.4 or later?"
         ) from error
 
 
@@ -93,6 +95,8 @@ def _trouble(error: Exception) -> str:
         # Depending on timing, a server that ends a handshake closes the connection normally or resets it.
         return f"it closed the connection during the TLS handshake; {_WHAT}"
     if cause is not None:
-        return connection_problem(cause, _WHAT if lost else "check that etcd runs and listens exactly there")
+        return connection_problem(
+            cause, _WHAT if lost else "check that etcd is running and listening on that address"
+        )
     said = (getattr(error, "message", "") or str(error) or type(error).__name__).splitlines()[0].rstrip(":")
     return f"{said}; {_WHAT}"

@@ -185,7 +185,7 @@ class Gateway:
                 data += chunk
                 if len(data) > MAX_ANSWER_BYTES:
                     raise StoreUnavailable(
-                        f"etcd at {url} answers {path} with more than {MAX_ANSWER_BYTES:,} bytes"
+                        f"etcd at {url} responded to {path} with more than {MAX_ANSWER_BYTES:,} bytes"
                     )
             if response.status != 200:
                 raise refusal(url, response.status, bytes(data))
@@ -262,14 +262,14 @@ class Stream:
                 self._searched = 0
                 message = self._decoder.decode(line)
                 if message.error is not None:
-                    raise StoreUnavailable(f"etcd at {self._url} ends the watch: {message.error.message}")
+                    raise StoreUnavailable(f"etcd at {self._url} ended the watch: {message.error.message}")
                 if message.result is not None:
                     return message.result
                 continue
             self._searched = len(self._buffer)
             if self._searched > MAX_ANSWER_BYTES:
                 raise StoreUnavailable(
-                    f"etcd at {self._url} sends a message of more than {MAX_ANSWER_BYTES:,} bytes"
+                    f"etcd at {self._url} sent a message of more than {MAX_ANSWER_BYTES:,} bytes"
                 )
             chunk = await self._content.readany()
             if not chunk:

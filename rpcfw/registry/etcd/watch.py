@@ -176,7 +176,7 @@ class EtcdFollower:
         """Apply the new events in a watch message. Return `False` if the watch must be reopened."""
         if message.canceled and not message.compact_revision:
             reason = message.cancel_reason or "without a reason"
-            raise EtcdRefusal(f"etcd cancels the watch of {self._service}: {reason}{fix(reason)}", 0)
+            raise EtcdRefusal(f"etcd cancelled the watch of {self._service}: {reason}{fix(reason)}", 0)
         if message.canceled or (message.created and self._is_other_history(message.header)):
             self._to_read = True
             return False

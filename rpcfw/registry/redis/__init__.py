@@ -95,16 +95,20 @@ class RedisRegistry:
         shown = without_password(url)
         database = parts.path.strip("/")
         if database and not (database.isascii() and database.isdigit()):
-            raise ValueError(f"{shown!r}: the path is the number of a database: redis://127.0.0.1:6379/0")
+            raise ValueError(f"{shown!r}: the path must be a database number, as in redis://127.0.0.1:6379/0")
         if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
-            raise ValueError(f"{shown!r}: {tls[0]} is for TLS: write rediss://")
+            raise ValueError(f"{shown!r}: {tls[0]} requires TLS: write rediss://")
         if scheme == "rediss":
             # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
             check_tls_files(url, options)
         if "sentinel" not in options and (orphans := [name for name in _SENTINEL if name in options]):
-            raise ValueError(f"{shown!r}: {orphans[0]} is for Sentinels: name the primary with sentinel=NAME")
+            raise ValueError(
+                f"{shown!r}: {orphans[0]} requires Sentinel: name the primary with sentinel=NAME"
+            )
         if "sentinel" not in options and "," in parts.netloc.rpartition("@")[2]:
-            raise ValueError(f"{shown!r}: several hosts are Sentinels: name the primary with sentinel=NAME")
+            raise ValueError(
+                f"{shown!r}: multiple hosts require Sentinel: name the primary with sentinel=NAME"
+            )
         query = {_TLS.get(name, name): options[name] for name in (*_TLS, *_SENTINEL) if name in options}
         return cls(
             urlunsplit((scheme, parts.netloc or "127.0.0.1", parts.path, urlencode(query), "")),

@@ -21,7 +21,7 @@ from rpcfw.registry.store_connection import connection_problem, system_error
 
 COMMANDS = "+@read +@write +@pubsub +@connection +eval +time"
 """The commands that the user needs, as rules for ``ACL SETUSER``."""
-_WHAT = "is it a Redis server, with TLS (rediss://) or not, and does it ask for a certificate (cert=, key=)?"
+_WHAT = "check that it is a Redis server, and check the TLS (rediss://) and client certificate (cert=, key=) options"
 _IN_SCRIPT = re.compile(r"The user executing the script can't|ACL failure in script")
 _COMMAND = re.compile(r"\brun (this|the) ")
 _CHANNEL = re.compile(r"\b(access|publish)\b.*\bchannel")
@@ -48,12 +48,12 @@ def forbidden(name: str, prefix: str, said: str) -> PermissionMissing:
     if _COMMAND.search(said):
         missing, rule = "commands", COMMANDS
     elif _CHANNEL.search(said):
-        missing, rule = "the channel of changes", f"&{channel_of(prefix)}"
+        missing, rule = "the changes channel", f"&{channel_of(prefix)}"
     else:
         missing, rule = "the keys", f"~{prefix}:*"
     said = said.removeprefix("ERR ").partition(" script: ")[0].rstrip(".")
     return PermissionMissing(
-        f"redis at {name} forbids this user {missing}: {said}; grant it: ACL SETUSER NAME {rule}"
+        f"redis at {name} denies this user access to {missing}: {said}; grant it: ACL SETUSER NAME {rule}"
     )
 
 
@@ -64,16 +64,16 @@ def _trouble(error: RedisError | OSError) -> str:
         return f": {said[0].lower()}{said[1:]}; check the name (SENTINEL MASTERS) and that the Sentinels run there"
     if is_read_only(error):
         return (
-            " is a replica, which takes no changes; name the primary, or Sentinels that know it: "
+            " is a read-only replica; connect to the primary or its Sentinels: "
             "redis://SENTINEL:26379?sentinel=NAME"
         )
     cause = system_error(error)
     if cause is not None:
         lost = cause.errno in (errno.ECONNRESET, errno.EPIPE)
-        check = _WHAT if lost else "check that Redis runs and listens exactly there"
+        check = _WHAT if lost else "check that Redis is running and listening on that address"
         return f" cannot be reached: {connection_problem(cause, check)}"
     if isinstance(error, AuthenticationError):
-        return f" refuses this user: {error}; give user and password in the URL: redis://USER:PASSWORD@HOST"
+        return f" rejected the credentials: {error}; add the user and password to the URL: redis://USER:PASSWORD@HOST"
     said = str(error).rstrip(".") or type(error).__name__
     if isinstance(error, RedisConnectionError | InvalidResponse):
         return f": {said[0].lower()}{said[1:]}; {_WHAT}"

@@ -162,7 +162,7 @@ class RedisServer:
         try:
             yield
         except TimeoutError:
-            raise StoreUnavailable(f"redis at {self._clients.name} does not answer in time") from None
+            raise StoreUnavailable(f"redis at {self._clients.name} did not respond in time") from None
         except (RedisError, OSError) as error:
             raise unavailable(self._clients.name, self._prefix, error) from error
 
@@ -181,7 +181,7 @@ class Changes:
             message = await self._pubsub.get_message(timeout=SILENCE_S)
             if message is None:
                 if asked:
-                    raise StoreUnavailable(f"redis at {self._name} does not answer in time")
+                    raise StoreUnavailable(f"redis at {self._name} did not respond in time")
                 await self._pubsub.ping()
                 asked = True
                 continue

@@ -133,7 +133,7 @@ class RegistrationCache:
         try:
             if not credible:
                 raise ValueError(
-                    f"{', '.join(map(str, parts.addresses))} is no address that a server can have here"
+                    f"{', '.join(map(str, parts.addresses))} is not a valid server address on this network"
                 )
             return registration_of(parts.txt, credible[0], parts.port, self._group)
         except ValueError as error:  # UnicodeDecodeError is a subclass

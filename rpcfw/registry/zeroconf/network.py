@@ -72,7 +72,7 @@ class MulticastNetwork:
     @property
     def no_echo(self) -> str:
         """The error message to use if this process does not receive its own packets."""
-        return f"multicast DNS on {self.interface} does not work: packets that are sent there do not arrive; {_FIX}"
+        return f"multicast DNS on {self.interface} does not work: sent packets are not received; {_FIX}"
 
     async def open(self) -> None:
         """Open the sockets if they are closed, or raise `StoreUnavailable`."""
@@ -261,7 +261,7 @@ def checked(interface: str) -> str:
             "zeroconf://all, or zeroconf://10.0.0.5"
         ) from None
     if address.is_unspecified:
-        raise ValueError(f"{interface} is no interface: write zeroconf://all to mean every one")
+        raise ValueError(f"{interface} is not an interface address: use zeroconf://all for all interfaces")
     return str(address)
 
 

@@ -82,17 +82,17 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
         return None
     service, scheme = facts.get("service", ""), facts.get("scheme", "")
     if not service:
-        raise ValueError("it names no service")
+        raise ValueError("the service name is missing")
     if scheme not in NETWORK_SCHEMES:
-        raise ValueError(f"{scheme!r} is not a scheme of a network")
+        raise ValueError(f"{scheme!r} is not a network scheme")
     if not 0 < port < 65536:
-        raise ValueError(f"{port} is not a port of a server")
+        raise ValueError(f"{port} is not a valid port")
     weight = facts.get("weight", "100")
     if not weight.isascii() or not weight.isdigit() or len(weight) > 9:
         raise ValueError(f"weight={weight!r} must be a whole number, 0 or more")
     started_at = float(facts.get("started", "0"))
     if not math.isfinite(started_at):
-        raise ValueError(f"{started_at} is not a time")
+        raise ValueError(f"{started_at} is not a valid start time")
     endpoint = Endpoint(scheme, str(address), port, weight=int(weight), labels=MappingProxyType(labels))
     return Registration(
         service, public(endpoint), facts.get("version", "1.0"), facts.get("instance", ""), started_at
@@ -101,14 +101,14 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
 
 def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
     if len(txt) > MAX_TXT_BYTES:
-        raise ValueError(f"its TXT of {len(txt):,} bytes is over {MAX_TXT_BYTES:,}")
+        raise ValueError(f"its TXT record of {len(txt):,} bytes exceeds the limit of {MAX_TXT_BYTES:,}")
     facts: dict[str, str] = {}
     labels: dict[str, str] = {}
     at = 0
     while at < len(txt):
         end = at + 1 + txt[at]
         if end > len(txt):
-            raise ValueError("its TXT is cut off")
+            raise ValueError("its TXT record is truncated")
         name, equals, value = txt[at + 1 : end].decode().partition("=")
         at = end
         if not equals:

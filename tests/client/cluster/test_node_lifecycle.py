@@ -304,7 +304,7 @@ async def test_a_registry_that_goes_and_comes_back_is_told_though_its_watches_sa
     fleet.store.stop()
     await asyncio.sleep(5)
     gone = [event.reason for event in fleet.events if event.kind is EventKind.REGISTRY]
-    assert gone == ["the store in memory is stopped; call its start()"]
+    assert gone == ["the in-memory store is stopped; call its start() method"]
     fleet.store.start()
     await asyncio.sleep(5)
     assert fleet.kinds().count(EventKind.REGISTRY) == 2

@@ -153,7 +153,7 @@ async def test_a_registry_that_never_answered_is_named_in_the_error() -> None:
     fleet = Fleet()
     fleet.store.stop()
     desk = fleet.connect().stub(Desk)
-    with pytest.raises(RpcError, match="the registry has not answered yet: the store in memory is stopped"):
+    with pytest.raises(RpcError, match="the registry has not answered yet: the in-memory store is stopped"):
         await desk.who()
     fleet.store.start()
     await fleet.close()

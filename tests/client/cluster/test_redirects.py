@@ -108,7 +108,7 @@ async def test_calls_of_all_kinds_go_to_the_node_that_a_server_names() -> None:
         route = CallRoute()
         assert await rpcfw.with_options(ledger, route=route).add(1) == "c"
         assert group.asked == ["a", "c"] * 3
-        assert "sent on to mem://c by mem://a" in str(route)
+        assert "redirected to mem://c by mem://a" in str(route)
 
 
 def test_a_redirect_may_name_an_endpoint() -> None:
@@ -174,7 +174,9 @@ async def test_the_wait_that_a_redirect_hints_at_holds_where_its_node_cannot_be_
 async def test_two_that_name_each_other_are_asked_a_few_times() -> None:
     async with Group("a", "b") as group, group.connect(retry=Retry(1)) as client:
         group.leaders = {"a": "b", "b": "a"}
-        with pytest.raises(Redirect, match=r"try mem://a \(not followed: it was sent on 5 times\)") as caught:
+        with pytest.raises(
+            Redirect, match=r"try mem://a \(not followed: the call was already redirected 5 times\)"
+        ) as caught:
             await client.stub(Ledger).add(1)
         assert group.asked == ["a", "b"] * 3
         assert (caught.value.to, caught.value.executed, caught.value.code) == (
@@ -195,7 +197,7 @@ async def test_calls_go_only_to_nodes_that_the_client_was_given_unless_it_lets_t
         assert "evil" not in group.asked
         async with group.connect("a") as client:
             with pytest.raises(
-                Redirect, match="this client has one endpoint; give it all nodes, or a registry"
+                Redirect, match="this client has one endpoint; connect to all nodes or use a registry"
             ):
                 await client.stub(Ledger).add(1)
         assert "evil" not in group.asked
@@ -241,7 +243,7 @@ async def test_a_stream_that_was_read_from_is_not_sent_on() -> None:
         yield 1
 
     async with Group("a", "b") as group, group.connect() as client:
-        with pytest.raises(Redirect, match=r"not followed: its stream has been read from"):
+        with pytest.raises(Redirect, match=r"not followed: the request stream has already been read"):
             await client.stub(Ledger).add_all(amounts())
 
 

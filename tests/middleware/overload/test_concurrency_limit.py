@@ -141,7 +141,7 @@ async def test_without_a_queue_nobody_waits() -> None:
         error = await refusal_of(scene.shop.wait())
         assert now() == began
         assert error.message == (
-            "tests.Shop/wait: 1 of 1 calls run; try again later or another server, or raise max_running"
+            "tests.Shop/wait: 1 of 1 slots are in use; retry later or on another server, or increase max_running"
         )
         await cancel(tasks)
         await scene.place.settle()

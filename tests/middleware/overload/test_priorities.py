@@ -64,7 +64,7 @@ async def test_a_refusal_says_what_is_kept_from_whom() -> None:
     async with Scene(ConcurrencyLimit(10)) as scene:
         tasks = await scene.fill(8)
         error = await refusal_of(of(scene, Priority.SHEDDABLE).wait())
-        assert "8 of 10 calls run, 8 are for sheddable ones" in error.message
+        assert "8 of 10 slots are in use (sheddable calls may use 8)" in error.message
         await cancel(tasks)
         await scene.place.settle()
 

@@ -41,7 +41,7 @@ async def test_a_refusal_says_when_there_is_room_and_retry_heeds_it() -> None:
         await scene.shop.work(0)
         error = await refusal_of(scene.shop.work(0))
         assert error.details["retry_after_s"] == pytest.approx(0.5)
-        assert "2 calls a second" in error.message
+        assert "2 calls per second" in error.message
         assert "try again in 0.5 s" in error.message
         patient = scene.place.connect(scene.place.servers[0], middleware=[Retry(rng=random.Random(1))])
         began = now()
