@@ -61,12 +61,15 @@ class LeastLoaded:
                 return other
             weighted = [node for node in nodes if node.weight > 0]
             return self.pick(weighted, call) if weighted else one
-        told, other_told = one.reported, other.reported
+        one_report, other_report = one.reported, other.reported
         load, other_load = (one.in_flight + 1) / weight, (other.in_flight + 1) / other_weight
-        if told and other_told:
-            load = self._load(told.get("running", 0.0), told.get("lag_s", 0.0), one.in_flight) / weight
+        if one_report and other_report:
+            load = (
+                self._load(one_report.get("running", 0.0), one_report.get("lag_s", 0.0), one.in_flight)
+                / weight
+            )
             other_load = (
-                self._load(other_told.get("running", 0.0), other_told.get("lag_s", 0.0), other.in_flight)
+                self._load(other_report.get("running", 0.0), other_report.get("lag_s", 0.0), other.in_flight)
                 / other_weight
             )
         return other if other_load < load else one

@@ -21,9 +21,9 @@ from rpcfw.balancer.statistics import Statistics
 
 FORCE_S = 3.0
 _MAX_DOUBLINGS = 10
-_FEW = 16
+_MAX_PAIRED_NODES = 16
 """Up to this many nodes, all pairs are precomputed so that a pick needs only one random index."""
-_PATIENCE = 64
+_MISSES_BEFORE_REBUILD = 64
 """Number of cache misses before the pairs are rebuilt for new nodes. Rebuilding costs about this many picks."""
 _BITS = 15
 _LOW = (1 << _BITS) - 1
@@ -95,9 +95,9 @@ class PowerOfTwo:
         self._misses += 1
         if nodes is not self._other:
             self._other = nodes
-        elif self._misses >= _PATIENCE:
+        elif self._misses >= _MISSES_BEFORE_REBUILD:
             self._nodes, self._pairs, self._other, self._misses = nodes, (), (), 0
-            if 1 < len(nodes) <= _FEW:
+            if 1 < len(nodes) <= _MAX_PAIRED_NODES:
                 self._pairs = [
                     (one, two, one.statistics, two.statistics)
                     for one, two in itertools.permutations(nodes, 2)

@@ -12,9 +12,9 @@ from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
 
 _MAX_SERVICES = 1024
-_PATIENCE = 8
+_STABLE_PICKS = 8
 """Consecutive picks from one sequence before switching from counts to positions and dropping other nodes."""
-_ARREARS = 4
+_MAX_MISSED_TURNS = 4
 """Maximum number of missed turns that a node can make up after being excluded."""
 
 
@@ -47,7 +47,7 @@ class RoundRobin:
             turns.position = position + 1 or turns.begin_round()
             if node.available and node.weight > 0:
                 return node
-            return turns.pass_over()
+            return turns.skip_unavailable()
         return turns.pick(nodes)
 
 
@@ -76,7 +76,7 @@ class _Rotation:
         self.rounds += 1
         return -len(self.order)
 
-    def pass_over(self) -> Node:
+    def skip_unavailable(self) -> Node:
         """Skip to the next available node. If there is none, return the node with the fewest turns."""
         for _ in self.order:
             node = self.order[self.position]
@@ -91,8 +91,8 @@ class _Rotation:
         counts = self._counts
         had = [counts.get(node, -1) for node in nodes]
         most, fewest = max(had), min(had)
-        if fewest < most - _ARREARS or fewest < 0:
-            had = [max(turns, most - _ARREARS) if turns >= 0 else max(most, 0) for turns in had]
+        if fewest < most - _MAX_MISSED_TURNS or fewest < 0:
+            had = [max(turns, most - _MAX_MISSED_TURNS) if turns >= 0 else max(most, 0) for turns in had]
             counts.update(zip(nodes, had, strict=True))
             fewest = min(had)
         picked = nodes[had.index(fewest)]
@@ -103,9 +103,9 @@ class _Rotation:
         counts[picked] += 1
         self._times = self._times + 1 if nodes is self._offered else 1
         self._offered = nodes
-        if self._times >= _PATIENCE or len(counts) > 2 * len(nodes) + _PATIENCE:
+        if self._times >= _STABLE_PICKS or len(counts) > 2 * len(nodes) + _STABLE_PICKS:
             self._counts = {node: counts[node] for node in nodes}
-        if self._times >= _PATIENCE:
+        if self._times >= _STABLE_PICKS:
             self.nodes, self.order = nodes, sorted(nodes, key=counts.__getitem__)
             self.position = -len(nodes)
         return picked

@@ -68,7 +68,7 @@ class _Credits:
     def pick(self, nodes: Sequence[Node]) -> Node:
         self._left -= 1
         if nodes is not self._nodes or self._left <= 0:
-            self._look_at(nodes)
+            self._load_credits(nodes)
         total = 0.0
         most = -sys.float_info.max
         chosen: Node | None = None
@@ -86,7 +86,7 @@ class _Credits:
         payer.amount -= total
         return chosen
 
-    def _look_at(self, nodes: Sequence[Node]) -> None:
+    def _load_credits(self, nodes: Sequence[Node]) -> None:
         recent, older = self._recent, self._older
         if self._left <= 0 or len(recent) > 2 * len(nodes) + GENERATION:
             self._left = GENERATION

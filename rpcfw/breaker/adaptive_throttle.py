@@ -35,7 +35,16 @@ class AdaptiveThrottle:
         ```
     """
 
-    __slots__ = ("_k", "_listener", "_min_requests", "_rng", "_tell_after", "_tell_s", "_told", "_window")
+    __slots__ = (
+        "_k",
+        "_listener",
+        "_min_requests",
+        "_notified_state",
+        "_notify_after",
+        "_notify_interval_s",
+        "_rng",
+        "_window",
+    )
 
     def __init__(
         self,
@@ -54,9 +63,9 @@ class AdaptiveThrottle:
         self._window = SecondsWindow(window_s)
         self._rng = rng
         self._listener: Listener | None = None
-        self._told = State.CLOSED
-        self._tell_after = -math.inf
-        self._tell_s = window_s / BUCKETS
+        self._notified_state = State.CLOSED
+        self._notify_after = -math.inf
+        self._notify_interval_s = window_s / BUCKETS
 
     def state(self, now: float) -> State:
         """Return `HALF_OPEN` while calls are being throttled, otherwise `CLOSED`."""
@@ -77,9 +86,9 @@ class AdaptiveThrottle:
     def enter(self, now: float) -> int:
         """Return 1 to allow a call, or 0 to reject it."""
         share = self.refused_share(now)
-        if self._told is not State.CLOSED or share:
-            self._tell(now, share)
-            if share and self._dice() < share:
+        if self._notified_state is not State.CLOSED or share:
+            self._notify(now, share)
+            if share and self._random() < share:
                 self._window.add(now, True)
                 return 0
         return 1
@@ -100,16 +109,20 @@ class AdaptiveThrottle:
         """
         self._listener = listener
 
-    def _dice(self) -> float:
+    def _random(self) -> float:
         if self._rng is None:
             self._rng = new_rng()
         return self._rng.random()
 
-    def _tell(self, now: float, share: float) -> None:
+    def _notify(self, now: float, share: float) -> None:
         after = State.HALF_OPEN if share else State.CLOSED
-        if after is self._told or now < self._tell_after:
+        if after is self._notified_state or now < self._notify_after:
             return
-        before, self._told, self._tell_after = self._told, after, now + self._tell_s
+        before, self._notified_state, self._notify_after = (
+            self._notified_state,
+            after,
+            now + self._notify_interval_s,
+        )
         if self._listener is not None:
             requests, refused = self._window.count(now)
             why = f"of {requests} calls {requests - refused} were accepted: {share:.0%} are refused"

@@ -108,7 +108,7 @@ class Circuit:
         """Return whether `enter()` would allow a call now."""
         if self.closed:
             return True
-        return now >= self._retry_at and self._has_place(now)
+        return now >= self._retry_at and self._has_probe_slot(now)
 
     def enter(self, now: float) -> int:
         """Return a ticket for a call, or 0 if the call is rejected."""
@@ -118,8 +118,8 @@ class Circuit:
             return 0
         if not self._half_open:
             self._half_open = True
-            self._tell(State.OPEN, State.HALF_OPEN, "the open period ended; allowing probe calls")
-        if not self._has_place(now):
+            self._notify(State.OPEN, State.HALF_OPEN, "the open period ended; allowing probe calls")
+        if not self._has_probe_slot(now):
             return 0
         probes = self._probes
         if len(probes) == self._recovery.probes:
@@ -154,14 +154,14 @@ class Circuit:
         self._openings += 1
         self._retry_at = now + open_s
         self._start(closed=False)
-        self._tell(before, State.OPEN, f"{why}; calls are refused for {open_s:.1f} s")
+        self._notify(before, State.OPEN, f"{why}; calls are refused for {open_s:.1f} s")
 
     def _close(self) -> None:
         why = f"probes succeeded: {self._successes}"
         self._openings = 0
         self.ticket += 1
         self._start(closed=True)
-        self._tell(State.HALF_OPEN, State.CLOSED, why)
+        self._notify(State.HALF_OPEN, State.CLOSED, why)
 
     def _start(self, *, closed: bool) -> None:
         self.closed = closed
@@ -169,7 +169,7 @@ class Circuit:
         self._successes = 0
         self._probes.clear()
 
-    def _has_place(self, now: float) -> bool:
+    def _has_probe_slot(self, now: float) -> bool:
         probes = self._probes
         return len(probes) < self._recovery.probes or probes[next(iter(probes))] <= now
 
@@ -180,6 +180,6 @@ class Circuit:
         most_s = min(recovery.max_open_s, recovery.open_s * 2.0 ** min(self._openings + 1, _MAX_DOUBLINGS))
         return max(recovery.open_s, most_s / 2 + self._rng.random() * most_s / 2)
 
-    def _tell(self, before: State, after: State, why: str) -> None:
+    def _notify(self, before: State, after: State, why: str) -> None:
         if self.listener is not None:
             self.listener(before, after, why)

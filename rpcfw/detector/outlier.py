@@ -168,7 +168,7 @@ class Outlier:
         self._records.pop(node_id, None)
         self.out.pop(node_id, None)
         back = []
-        while len(self.out) > self._most():
+        while len(self.out) > self._max_ejected_nodes():
             soonest = min(self.out, key=self.out.__getitem__)
             why = f"too many of the {len(self._records)} remaining nodes were ejected"
             back.append(EjectionDecision(soonest, False, self.out.pop(soonest), why))
@@ -292,7 +292,7 @@ class Outlier:
 
     def _eject(self, node_id: str, now: float, why: str) -> EjectionDecision | None:
         """Eject a node, unless too many are ejected already."""
-        if sum(now < until for until in self.out.values()) >= self._most():
+        if sum(now < until for until in self.out.values()) >= self._max_ejected_nodes():
             return None
         rules, record = self._rules, self._records[node_id]
         record.times = min(record.times + 1, math.ceil(rules.max_ejection_s / rules.ejection_s))
@@ -302,7 +302,7 @@ class Outlier:
         self.out[node_id] = until
         return EjectionDecision(node_id, True, until, f"{why}; it gets no calls for {until - now:.0f} s")
 
-    def _most(self) -> int:
+    def _max_ejected_nodes(self) -> int:
         """Return the maximum number of nodes that may be ejected."""
         total = len(self._records)
         return min(max(1, int(total * self._rules.max_ejected)), total - 1) if total else 0

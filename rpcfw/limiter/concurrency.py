@@ -151,7 +151,7 @@ class Concurrency:
         Returns:
             A ticket, or `None` if the queue is full and no call can be displaced.
         """
-        if self.waiting >= self.queue and not self._turn_out(priority):
+        if self.waiting >= self.queue and not self._displace(priority):
             return None
         ticket = Ticket(priority, wake)
         self._queues[priority].append(ticket)
@@ -177,7 +177,7 @@ class Concurrency:
                 self.running += 1
                 self._settle(queue.popleft(), granted=True)
 
-    def _turn_out(self, priority: Priority) -> bool:
+    def _displace(self, priority: Priority) -> bool:
         for queue in reversed(self._queues[priority + 1 :]):
             if queue:
                 self._settle(queue.pop(), granted=False)

@@ -30,7 +30,7 @@ _SETTLING = 3
 """Round trips until a new limit takes effect, that is, until queued calls and most slow calls have finished."""
 _FIRST_SETTLING = 5
 """Round trips before the first measurement. Until then, only fast calls have finished and the mean is too low."""
-_ENOUGH = 3
+_MIN_KIND_SAMPLES = 3
 """Minimum number of samples per kind for a probe to measure its latency."""
 _CHANGED = 0.5
 """If the limit falls to this fraction of its value after the last probe, the next probe runs early."""
@@ -38,7 +38,7 @@ _SOONEST = 1 / 8
 """The interval before an early probe, as a fraction of the normal interval."""
 _PAUSE = 6
 """The least pause between probes, as a multiple of a probe's length."""
-_AS_MUCH = 0.65
+_SAME_THROUGHPUT = 0.65
 """Probe again if half the concurrency still achieved this fraction of the throughput."""
 _IMPROVED = 0.6
 """Probe again if latency fell to this fraction of the previous no-load latency."""
@@ -188,7 +188,7 @@ class Gradient:
     def _end_window(self, now: float, age_s: float) -> None:
         seen = [known for known in self._kinds.values() if known.count]
         for known in seen:
-            self._look_at_floor(known, now)
+            self._update_floor(known, now)
         mean_s = sum(known.total_s for known in seen) / self._count
         rate_per_s, known_per_s = self._count / age_s, self._rate_per_s
         self._rate_per_s = (
@@ -206,7 +206,7 @@ class Gradient:
             self._begin_probe(now, unloaded_s / age_s, mean_s)
         self._forget_window()
 
-    def _look_at_floor(self, known: _Latency, now: float) -> None:
+    def _update_floor(self, known: _Latency, now: float) -> None:
         """Lower the no-load latency towards the measured mean. Raise it only if calls are running one at a time."""
         known.batch += known.count
         known.batch_s += known.total_s
@@ -251,15 +251,17 @@ class Gradient:
     def _end_probe(self, now: float) -> None:
         before = after = 0.0
         for known in self._kinds.values():
-            if known.count >= _ENOUGH:
+            if known.count >= _MIN_KIND_SAMPLES:
                 before += known.floor_s * known.count
                 after += known.total_s
                 known.floor_s = known.total_s / known.count
                 known.batch, known.batch_s = 0, 0.0
-        as_much = (
-            self._peak >= self.limit and self._count > (now - self._began_at) * self._rate_per_s * _AS_MUCH
+        same_throughput = (
+            self._peak >= self.limit
+            and self._count > (now - self._began_at) * self._rate_per_s * _SAME_THROUGHPUT
         )
-        too_many = as_much or after < before * _IMPROVED  # half as many calls did as much, or ran faster
+        # Half the concurrency gave the same throughput or a lower latency.
+        too_many = same_throughput or after < before * _IMPROVED
         self._probing = False
         enough = self._limit + math.sqrt(self._limit)  # any additional calls were just queueing
         self._limit = self._reference = min(self._limit_before, enough) if too_many else self._limit_before

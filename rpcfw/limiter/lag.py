@@ -66,14 +66,14 @@ class LagMeter:
     def stop(self) -> None:
         """Stop the timer and reset the measurements."""
         self._owned = self._touched = False
-        self._rest()
+        self._reset()
 
     def touch(self) -> None:
         """Measure for at least one more interval."""
         self._touched = True
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # the meter is stopped or was running on another loop
-            self._rest()
+            self._reset()
             self._loop = loop
             self._arm(loop)
 
@@ -94,9 +94,9 @@ class LagMeter:
             self._touched = False
             self._arm(self._loop)
         else:
-            self._rest()
+            self._reset()
 
-    def _rest(self) -> None:
+    def _reset(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._loop, self.due_at = None, None, math.inf

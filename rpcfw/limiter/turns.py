@@ -91,13 +91,13 @@ class Turns:
         now = loop.time()
         length_s = now - self._began_at
         if not self._begun:  # the callers may not have run yet
-            self._pause = loop.call_later(_PAUSE_S, self._rest, context=self._context)
+            self._pause = loop.call_later(_PAUSE_S, self._reset, context=self._context)
         elif length_s <= self._target_s * _SHORT:
-            self._rest()
+            self._reset()
         else:
             call_s, known_s = length_s / self._begun, self._call_s
             self._call_s = known_s + _SHARE * (call_s - known_s) if known_s else call_s
             self._begin(now)
 
-    def _rest(self) -> None:
+    def _reset(self) -> None:
         self._loop = self._pause = None

@@ -20,7 +20,7 @@ from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import has_run_out, refusal
 from rpcfw.limiter.turns import Turns
 
-_LATE = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
+_OVERLOAD_CODES = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 """Error codes that indicate overload, in this server or in a downstream service."""
 _LAG_TOLERANCE = (2.0, 1.0, 0.5)
 """The accepted lag by priority, as a multiple of `max_lag_s`."""
@@ -106,18 +106,18 @@ class AdaptiveLimit:
             if owns_lag:
                 lag.touch()
             if max_lag_s is not None and now - lag.due_at > max_lag_s * _LAG_TOLERANCE[priority]:
-                raise self._late(call, now)
+                raise self._lag_error(call, now)
             if turns is not None and not turns.enter(loop, now, _LAG_TOLERANCE[priority]):
-                raise self._busy(call, turns.late_s(now))
+                raise self._busy_error(call, turns.late_s(now))
             if not slots.enter(priority):
-                raise self._full(call, priority)
+                raise self._limit_error(call, priority)
             if call.method.kind is not _UNARY:
                 slots.leave()
                 return await handler(call)
             try:
                 result = await handler(call)
             except BaseException as error:
-                if _is_late(call, now, error):
+                if _is_overload(call, now, error):
                     self._sample(call, now, dropped=True)
                 slots.leave()
                 raise
@@ -141,7 +141,7 @@ class AdaptiveLimit:
         if limit != slots.limit:
             slots.limit = limit
 
-    def _late(self, call: Call, now: float) -> RpcError:
+    def _lag_error(self, call: Call, now: float) -> RpcError:
         lag_s = self._lag.overdue_s(now)
         return refusal(
             call,
@@ -149,14 +149,14 @@ class AdaptiveLimit:
             "server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
         )
 
-    def _busy(self, call: Call, late_s: float) -> RpcError:
+    def _busy_error(self, call: Call, late_s: float) -> RpcError:
         return refusal(
             call,
             f"the event loop is overloaded and this call has waited for {late_s:.3g} s; retry later or on "
             "another server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
         )
 
-    def _full(self, call: Call, priority: Priority) -> RpcError:
+    def _limit_error(self, call: Call, priority: Priority) -> RpcError:
         slots = self._slots
         share = f" ({slots.ceiling(priority):,} for {priority.name.lower()} calls)"
         return refusal(
@@ -167,10 +167,10 @@ class AdaptiveLimit:
         )
 
 
-def _is_late(call: Call, began_at: float, error: BaseException) -> bool:
+def _is_overload(call: Call, began_at: float, error: BaseException) -> bool:
     """Return whether a failure indicates overload, based on its error code or an expired deadline."""
     if isinstance(error, RpcError):
-        return error.code in _LATE
+        return error.code in _OVERLOAD_CODES
     return isinstance(error, asyncio.CancelledError) and has_run_out(
         call, began_at, asyncio.get_running_loop().time()
     )

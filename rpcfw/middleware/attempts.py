@@ -22,12 +22,12 @@ from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware.repeated_streams import RepeatableSource
 
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
-_NOT_REPEATED = "not retried"
+_NOT_RETRIED = "not retried"
 """Prefix of the explanation that is appended to an error if the caller can fix the cause."""
-_BEYOND_S = 0.1
+_MIN_DEADLINE_RETRY_S = 0.1
 """Minimum delay between retries when only the deadline limits them."""
 _MAX_REDIRECTS = 5
-_READ = "the request stream has already been read"
+_STREAM_CONSUMED = "the request stream has already been read"
 
 # Keys in `RpcError.details`.
 _RETRY_AFTER: Final = "retry_after_s"  # seconds until a retry can succeed
@@ -79,7 +79,7 @@ class Attempts:
     """
 
     __slots__ = ("_began", "_call", "_last", "_loop", "_may_have_run", "_memory", "_number", "_paid",
-                 "_redirect_hint_s", "_route", "_rules", "_source", "_unreached")  # fmt: skip
+                 "_redirect_hint_s", "_route", "_rules", "_source", "_unreachable")  # fmt: skip
 
     def __init__(self, rules: RetryRules, call: Call, began: float, source: RepeatableSource | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -94,7 +94,7 @@ class Attempts:
         self._memory = ""
         self._route: CallRoute | None = None  # an internal route that is not visible to the caller
         self._redirect_hint_s = 0.0  # how soon the redirecting server may have a new target
-        self._unreached: dict[str, str] = {}  # unreachable redirect target -> error message
+        self._unreachable: dict[str, str] = {}  # unreachable redirect target -> error message
 
     def wait_s(self, error: RpcError) -> float | None:
         """Return the delay before the next attempt, or `None` if the call must not be retried."""
@@ -109,18 +109,18 @@ class Attempts:
             self._may_have_run = True
         now, wait_s, hint_s = self._loop.time(), 0.0, 0.0
         if is_unsent and route is not None and route.redirects and route.pinned is not None:
-            self._unreached[route.pinned] = error.message
+            self._unreachable[route.pinned] = error.message
             hint_s = self._redirect_hint_s
         if isinstance(error, Redirect) and error.to and self._follow(error, error.to, now):
             return 0.0
         why_not = self._why_not(error)
         if not why_not:
-            least_s = max(_least_wait_s(error), hint_s)
+            least_s = max(_retry_after_s(error), hint_s)
             if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or least_s:
                 wait_s = rules.backoff_s(self._number)
-            wait_s += least_s + (_BEYOND_S if self._number >= self._last else 0.0)
-            only_there = self._memory and self._call.deadline != math.inf  # no other server knows the outcome
-            if least_s > rules.max_wait_s and not only_there:
+            wait_s += least_s + (_MIN_DEADLINE_RETRY_S if self._number >= self._last else 0.0)
+            is_pinned = self._memory and self._call.deadline != math.inf  # no other server knows the outcome
+            if least_s > rules.max_wait_s and not is_pinned:
                 why_not = f"the required delay of {least_s:.1f} s exceeds max_wait_s"
             elif self._call.deadline - now <= wait_s:
                 why_not = "not enough time remains before the deadline"
@@ -128,9 +128,9 @@ class Attempts:
                 why_not = (
                     "the retry budget is used up because too many recent calls failed; see Retry(budget=...)"
                 )
-                _explain(error, why_not, unless=_NOT_REPEATED)
+                _explain(error, why_not, unless=_NOT_RETRIED)
         if why_not:
-            self._note(now, f"{_NOT_REPEATED}: {why_not}")
+            self._note(now, f"{_NOT_RETRIED}: {why_not}")
             if self._may_have_run and (error.executed is False or error.details.get("outcome") == "unknown"):
                 error.executed = None  # this attempt did not run, but an earlier one may have
             return None
@@ -152,18 +152,18 @@ class Attempts:
         method = self._call.method
         if error.code not in _RETRIED:
             return f"{error.code.name} is not retryable"
-        if self._number >= self._last and not self._outlasts(error):
+        if self._number >= self._last and not self._retries_until_deadline(error):
             return f"this was the last of {self._last} attempts" if self._last > 1 else "retries are disabled"
         if self._source is not None and self._source.begun:
-            return _READ
+            return _STREAM_CONSUMED
         if _WAITED in error.details:
             return "the call already waited for an available node"
         if error.executed is False:
             is_local = error.code is Code.RESOURCE_EXHAUSTED and error.origin is Origin.LOCAL
-            return "the client would reject it again" if is_local and not _least_wait_s(error) else ""
+            return "the client would reject it again" if is_local and not _retry_after_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
             return "the call ran on the server and failed"
-        if method.idempotent or self._is_remembered(error):
+        if method.idempotent or self._is_deduplicated(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:
             why = f"{method.path} is not idempotent and may have run; declare it @rpcfw.idempotent if it may run twice"
@@ -176,14 +176,14 @@ class Attempts:
             why = "the call ran on the server and failed"
         return why
 
-    def _outlasts(self, error: RpcError) -> bool:
+    def _retries_until_deadline(self, error: RpcError) -> bool:
         """Return whether to retry until the deadline, because only the original server knows the call's outcome."""
         call = self._call
         if self._last == 1 or call.deadline == math.inf or call.method.idempotent:
             return False
-        return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_remembered(error))
+        return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
 
-    def _is_remembered(self, error: RpcError) -> bool:
+    def _is_deduplicated(self, error: RpcError) -> bool:
         """Return whether the server can deduplicate this call. If it can, pin further attempts to that server."""
         call = self._call
         if error.executed is not None or call.method.kind is not CallKind.UNARY:
@@ -222,14 +222,14 @@ class Attempts:
         elif redirects == _MAX_REDIRECTS:
             why_not = f"the call was already redirected {redirects} times"
         elif self._source is not None and self._source.begun:
-            why_not = _READ
-        why_not = why_not or self._unreached.get(address, "")
+            why_not = _STREAM_CONSUMED
+        why_not = why_not or self._unreachable.get(address, "")
         if why_not:
             error.message += f" (not followed: {why_not})"
             return False
         self._note(now, f"redirected to {address} by {error.endpoint}")
         self._use_route(CallRoute(pinned=address), redirects + 1)
-        self._redirect_hint_s = _least_wait_s(error)
+        self._redirect_hint_s = _retry_after_s(error)
         self._mark_tried(error)
         return True
 
@@ -263,9 +263,9 @@ class Attempts:
 def _explain(error: RpcError, why: str, *, unless: str) -> None:
     """Append the reason for not retrying to the error message, unless it is already there."""
     if unless not in error.message:
-        error.message += f" ({_NOT_REPEATED}: {why})"
+        error.message += f" ({_NOT_RETRIED}: {why})"
 
 
-def _least_wait_s(error: RpcError) -> float:
+def _retry_after_s(error: RpcError) -> float:
     least_s = error.details.get(_RETRY_AFTER)
     return least_s if isinstance(least_s, int | float) and least_s > 0 else 0.0

@@ -17,7 +17,7 @@ from rpcfw._core.checks.arguments import check_text
 from rpcfw._core.interface import CallKind
 from rpcfw.errors import Code, Origin, RpcError
 
-_TOLD = 5
+_MAX_LISTED_FAILURES = 5
 """Maximum number of failures listed in the error message. The error details contain all of them."""
 
 
@@ -52,7 +52,7 @@ class Broadcast:
 
         async def broadcast(call: Call) -> Any:
             method, given = call.method, call.route
-            if method.kind is not CallKind.UNARY or not self._is_meant(method.service, method.name):
+            if method.kind is not CallKind.UNARY or not self._is_selected(method.service, method.name):
                 return await handler(call)
             route = CallRoute(every=True)
             if given is not None:
@@ -66,18 +66,18 @@ class Broadcast:
                 now = asyncio.get_running_loop().time()
                 given.note(now, "broadcast", f"{len(outcomes)} nodes, {failed} of them failed")
             try:
-                return _together(call, outcomes, as_dict=self._all)
+                return _combine(call, outcomes, as_dict=self._all)
             finally:
                 outcomes.clear()  # break the reference cycle through the errors' tracebacks
 
         return broadcast
 
-    def _is_meant(self, service: str, method: str) -> bool:
+    def _is_selected(self, service: str, method: str) -> bool:
         methods = self._methods
         return not methods or service in methods or f"{service}.{method}" in methods
 
 
-def _together(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:
+def _combine(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:
     """Combine the results of all nodes, or raise `RpcError` if any node failed."""
     failures = [(address, error) for address, error in outcomes if isinstance(error, BaseException)]
     if failures:
@@ -88,20 +88,22 @@ def _together(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:
 
 
 def _error(call: Call, outcomes: Outcomes, failures: list[tuple[str, BaseException]]) -> RpcError:
-    told = "; ".join(f"{address}: {_text(error)}" for address, error in failures[:_TOLD])
-    more = f"; and {len(failures) - _TOLD} more" if len(failures) > _TOLD else ""
-    message = f"{call.method.path} failed at {len(failures)} of {len(outcomes)} nodes: {told}{more}"
+    shown = "; ".join(f"{address}: {_text(error)}" for address, error in failures[:_MAX_LISTED_FAILURES])
+    more = (
+        f"; and {len(failures) - _MAX_LISTED_FAILURES} more" if len(failures) > _MAX_LISTED_FAILURES else ""
+    )
+    message = f"{call.method.path} failed at {len(failures)} of {len(outcomes)} nodes: {shown}{more}"
     first = failures[0][1]
     code, origin = (
         (first.code, first.origin) if isinstance(first, RpcError) else (Code.UNKNOWN, Origin.REMOTE)
     )
     unsent = all(isinstance(error, RpcError) and error.executed is False for _, error in failures)
     executed = True if len(failures) < len(outcomes) else (False if unsent else None)
-    said = {
+    summaries = {
         address: _text(outcome) if isinstance(outcome, BaseException) else "ok"
         for address, outcome in outcomes
     }
-    error = RpcError(code, message, {"outcomes": said}, origin=origin, executed=executed)
+    error = RpcError(code, message, {"outcomes": summaries}, origin=origin, executed=executed)
     error.names_nodes = True
     return error
 

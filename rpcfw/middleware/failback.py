@@ -23,7 +23,7 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
-_AGAIN = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
+_RETRYABLE_CODES = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
 
 
 class Failback:
@@ -171,7 +171,7 @@ class Failback:
 
 
 def _is_safe(call: Call, error: RpcError) -> bool:
-    return error.code in _AGAIN and (error.executed is False or call.method.idempotent)
+    return error.code in _RETRYABLE_CODES and (error.executed is False or call.method.idempotent)
 
 
 def _paths(calls: list[Call]) -> str:

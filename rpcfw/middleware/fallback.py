@@ -75,9 +75,9 @@ class Fallback:
                     if not self._applies(call, error):
                         raise
                     _note(call, f"answered by {_name(answer)}, since {error.code.name}: {error.message}")
-                    return await _ask(answer, call)
+                    return await _call_fallback(answer, call)
             _note(call, f"answered by {_name(answer)}, as always")
-            return await _ask(answer, call)
+            return await _call_fallback(answer, call)
 
         return fall_back
 
@@ -95,7 +95,7 @@ class Fallback:
         return found
 
 
-async def _ask(answer: Callable[..., Any], call: Call) -> Any:
+async def _call_fallback(answer: Callable[..., Any], call: Call) -> Any:
     """Call the fallback with the arguments of the original call."""
     given = list(zip(call.method.parameters, call.arguments, strict=True))
     positional = [value for parameter, value in given if not parameter.keyword_only]

@@ -33,7 +33,7 @@ _FAILURES = frozenset(
 )
 """Error codes that indicate a node failure. Any other code would be the same on every node."""
 _LATENCIES = 128
-_LEAST_S = 0.001
+_MIN_DELAY_S = 0.001
 """Minimum hedging delay. Faster calls are not worth hedging."""
 _MAX_METHODS = 1024
 _LATE_S = 0.05
@@ -135,7 +135,7 @@ class Hedge:
         if self._percentile is not None:
             latencies = self._latencies.get(method)
             if latencies is not None and latencies.quantile_s:
-                return max(_LEAST_S, latencies.quantile_s)
+                return max(_MIN_DELAY_S, latencies.quantile_s)
         return math.inf if self._after_s is None else self._after_s
 
     def _latencies_of(self, method: MethodSpec) -> Durations | None:
@@ -217,24 +217,24 @@ class _HedgeTimer:
             self._loop, self._next = loop, math.inf
         self._dues[race] = due
         if due < self._next:
-            self._look_at(due)
+            self._schedule(due)
 
     def discard(self, race: _HedgedCall) -> bool:
         """Unschedule a race and return whether it was scheduled."""
         return self._dues.pop(race, None) is not None
 
-    def _look_at(self, at: float) -> None:
+    def _schedule(self, at: float) -> None:
         assert self._loop is not None
         self._next = at
-        self._loop.call_at(at, self._look, at)
+        self._loop.call_at(at, self._on_timer, at)
 
-    def _look(self, at: float) -> None:
+    def _on_timer(self, at: float) -> None:
         if at != self._next or self._loop is None:
             return  # this timer has been superseded
         now = self._loop.time()
         if now - at > _LATE_S and not self._is_reading:
             self._is_reading = True
-            self._look_at(now + _READING_S)
+            self._schedule(now + _READING_S)
             return
         self._is_reading = False
         for race in [race for race, due in self._dues.items() if due <= now]:
@@ -242,7 +242,7 @@ class _HedgeTimer:
             race.start_next(now)
         self._next = math.inf
         if self._dues:
-            self._look_at(max(min(self._dues.values()), now + _LEAST_S))
+            self._schedule(max(min(self._dues.values()), now + _MIN_DELAY_S))
 
 
 def _is_answer(error: BaseException) -> bool:

@@ -17,7 +17,7 @@ from rpcfw.limiter.refusal import has_run_out, refusal
 _UNARY, _FOREVER = CallKind.UNARY, math.inf
 _PROBE_EVERY = 100
 _PROBE_S = 1.0
-_CUT_OFF = 1.25
+_TIMEOUT_FACTOR = 1.25
 """Factor applied to the duration of a call that timed out, since it would have taken longer to complete."""
 
 
@@ -53,7 +53,7 @@ class LoadShedding:
             began_at, durations = loop.time(), expectation.durations
             expected_s, remaining_s = durations.expected_s(began_at), call.deadline - began_at
             probe = remaining_s < expected_s
-            if probe and not expectation.lets_pass(began_at):
+            if probe and not expectation.allows_probe(began_at):
                 raise refusal(
                     call,
                     f"{max(0.0, remaining_s):.3g} s remain until the deadline, but the median duration is "
@@ -64,7 +64,7 @@ class LoadShedding:
             except BaseException:
                 now = loop.time()
                 if has_run_out(call, began_at, now):
-                    durations.add(now, (now - began_at) * _CUT_OFF)
+                    durations.add(now, (now - began_at) * _TIMEOUT_FACTOR)
                 raise
             now = loop.time()
             if probe and now < call.deadline:
@@ -88,7 +88,7 @@ class _Expectation:
         self._refused = 0
         self._passed_at = -math.inf
 
-    def lets_pass(self, now: float) -> bool:
+    def allows_probe(self, now: float) -> bool:
         if self._refused + 1 >= _PROBE_EVERY or now - self._passed_at >= _PROBE_S:
             self._refused, self._passed_at = 0, now
             return True

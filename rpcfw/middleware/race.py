@@ -78,7 +78,7 @@ class Race:
                 also_another = self._caller.uncancel() > self._before
                 if also_another or is_answer or not isinstance(error, asyncio.CancelledError | Exception):
                     raise
-            elif is_answer or not isinstance(error, Exception) or not await self._others(error):
+            elif is_answer or not isinstance(error, Exception) or not await self._wait_for_others(error):
                 raise
         else:
             if self._interrupted:  # the handler has ignored the cancellation
@@ -100,7 +100,7 @@ class Race:
     def failed(self, error: RpcError, *, is_first: bool) -> None:
         """Handle a failed attempt that does not end the race. Subclasses may override this."""
 
-    async def _others(self, error: Exception) -> bool:
+    async def _wait_for_others(self, error: Exception) -> bool:
         """Wait for the remaining attempts after the first has failed, and return whether one of them won."""
         if not self.running and self._answer is None:
             return False

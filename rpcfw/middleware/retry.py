@@ -28,7 +28,7 @@ from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 _UNARY = CallKind.UNARY
 _GIVES_KEYS = "gives_keys"
 """The attribute that marks handlers created by `IdempotencyKeys`."""
-_DEPOSITED_TOGETHER = 32
+_DEPOSIT_BATCH = 32
 """Number of calls per budget deposit. Reading the clock for every call would be too slow."""
 _stacked: ContextVar[list[Retry] | None] = ContextVar("rpcfw_stacked", default=None)
 
@@ -117,13 +117,13 @@ class Retry:
             if call.method.kind is not _UNARY:
                 return self._call_with_streams(handler, call)
             budget.untold += 1
-            if budget.untold >= _DEPOSITED_TOGETHER:
+            if budget.untold >= _DEPOSIT_BATCH:
                 budget.deposit(asyncio.get_running_loop().time(), 0)
             return attempt(call, recover)
 
         if calls is None or not isinstance(budget, RetryBudget):
             return retry
-        quick: Handler = calls.Retrying(attempt, recover, retry, budget, _DEPOSITED_TOGETHER)
+        quick: Handler = calls.Retrying(attempt, recover, retry, budget, _DEPOSIT_BATCH)
         return quick
 
     async def _repeat(self, handler: Handler, attempts: Attempts, failure: RpcError) -> Any:

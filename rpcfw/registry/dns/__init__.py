@@ -203,8 +203,8 @@ class DnsRegistry:
                     if self._name_for(service) == followed.finder.name:
                         self._publish(service, found.endpoints)
                 pause_s = max(min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
-            in_vain = was_requested and followed.endpoints == before
-            delay_s = min(delay_s * _EARLY_BACKOFF, min_ttl_s) if in_vain else first_delay_s
+            unchanged = was_requested and followed.endpoints == before
+            delay_s = min(delay_s * _EARLY_BACKOFF, min_ttl_s) if unchanged else first_delay_s
             jitter = 1.0 + _SPREAD * rng.random()  # spread out the queries of different clients
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(loop.time() + pause_s * jitter):

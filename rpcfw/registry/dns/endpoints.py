@@ -20,7 +20,7 @@ log = get_logger("rpcfw.registry")
 
 MAX_TARGETS = 256
 """Maximum number of SRV records used per name."""
-_AT_ONCE = 16
+_MAX_CONCURRENT_LOOKUPS = 16
 _FAMILIES = {"auto": ("A", "AAAA"), "4": ("A",), "6": ("AAAA",), "any": ("A", "AAAA")}
 
 
@@ -120,8 +120,8 @@ class Finder:
             return Found((), answer.ttl_s or 0.0, "" if answer.exists else _missing(self.name))
         targets = _bounded(self.name, answer.records)
         names = sorted({target.host for target in targets})
-        gate = asyncio.Semaphore(_AT_ONCE)
-        answers = await asyncio.gather(*(self._look(name, gate) for name in names))
+        gate = asyncio.Semaphore(_MAX_CONCURRENT_LOOKUPS)
+        answers = await asyncio.gather(*(self._resolve_host(name, gate) for name in names))
         failures = [host for host in answers if isinstance(host, LookupFailed)]
         if len(failures) == len(answers):
             raise failures[0]
@@ -147,7 +147,7 @@ class Finder:
                     endpoints.setdefault(endpoint.address, (endpoint, priority))
         return tuple(endpoints.values())
 
-    async def _look(self, host: str, gate: asyncio.Semaphore) -> _Host | LookupFailed:
+    async def _resolve_host(self, host: str, gate: asyncio.Semaphore) -> _Host | LookupFailed:
         async with gate:
             try:
                 return await self._addresses(host)

@@ -24,7 +24,7 @@ _FIXES = {
         "; grant access to one of the user's roles: etcdctl role grant-permission ROLE readwrite --prefix PREFIX/"
     ),
 }
-_WHAT = (
+_HINT = (
     "check that it is etcd 3.4 or later, and check the TLS (ca=) and client certificate (cert=, key=) options"
 )
 _GATEWAY_OFF = (
@@ -80,23 +80,23 @@ async def translated(url: str) -> AsyncIterator[None]:
     except TimeoutError:
         raise StoreUnavailable(f"etcd at {url} did not respond in time") from None
     except (aiohttp.ClientError, OSError, EOFError) as error:
-        raise StoreUnavailable(f"etcd at {url} cannot be reached: {_trouble(error)}") from error
+        raise StoreUnavailable(f"etcd at {url} cannot be reached: {_describe(error)}") from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StoreUnavailable(
             f"etcd at {url} sent an invalid response: {error}; is it etcd 3.4 or later?"
         ) from error
 
 
-def _trouble(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     """Describe the cause and the fix. aiohttp's message is avoided because it repeats the address."""
     cause = system_error(error)
     lost = cause is not None and cause.errno in (errno.ECONNRESET, errno.EPIPE)
     if isinstance(error, aiohttp.ClientConnectorError) and (lost or cause is None):
         # Depending on timing, a server that ends a handshake closes the connection normally or resets it.
-        return f"it closed the connection during the TLS handshake; {_WHAT}"
+        return f"it closed the connection during the TLS handshake; {_HINT}"
     if cause is not None:
         return connection_problem(
-            cause, _WHAT if lost else "check that etcd is running and listening on that address"
+            cause, _HINT if lost else "check that etcd is running and listening on that address"
         )
     said = (getattr(error, "message", "") or str(error) or type(error).__name__).splitlines()[0].rstrip(":")
-    return f"{said}; {_WHAT}"
+    return f"{said}; {_HINT}"

@@ -21,7 +21,7 @@ from rpcfw.registry.store_connection import connection_problem, system_error
 
 COMMANDS = "+@read +@write +@pubsub +@connection +eval +time"
 """The commands that the user needs, as rules for ``ACL SETUSER``."""
-_WHAT = "check that it is a Redis server, and check the TLS (rediss://) and client certificate (cert=, key=) options"
+_HINT = "check that it is a Redis server, and check the TLS (rediss://) and client certificate (cert=, key=) options"
 _IN_SCRIPT = re.compile(r"The user executing the script can't|ACL failure in script")
 _COMMAND = re.compile(r"\brun (this|the) ")
 _CHANNEL = re.compile(r"\b(access|publish)\b.*\bchannel")
@@ -40,7 +40,7 @@ def unavailable(name: str, prefix: str, error: RedisError | OSError) -> StoreUna
     """Create the exception for an error from the server `name`. The key prefix is used in permission hints."""
     if isinstance(error, NoPermissionError) or _IN_SCRIPT.search(str(error)):
         return forbidden(name, prefix, str(error))
-    return StoreUnavailable(f"redis at {name}{_trouble(error)}")
+    return StoreUnavailable(f"redis at {name}{_describe(error)}")
 
 
 def forbidden(name: str, prefix: str, said: str) -> PermissionMissing:
@@ -57,7 +57,7 @@ def forbidden(name: str, prefix: str, said: str) -> PermissionMissing:
     )
 
 
-def _trouble(error: RedisError | OSError) -> str:
+def _describe(error: RedisError | OSError) -> str:
     if isinstance(error, MasterNotFoundError):
         # The message lists each Sentinel's error with the repr of its client. Strip the reprs.
         said = re.sub(r"<redis\..*?\)> - ", "", str(error))
@@ -70,11 +70,11 @@ def _trouble(error: RedisError | OSError) -> str:
     cause = system_error(error)
     if cause is not None:
         lost = cause.errno in (errno.ECONNRESET, errno.EPIPE)
-        check = _WHAT if lost else "check that Redis is running and listening on that address"
+        check = _HINT if lost else "check that Redis is running and listening on that address"
         return f" cannot be reached: {connection_problem(cause, check)}"
     if isinstance(error, AuthenticationError):
         return f" rejected the credentials: {error}; add the user and password to the URL: redis://USER:PASSWORD@HOST"
     said = str(error).rstrip(".") or type(error).__name__
     if isinstance(error, RedisConnectionError | InvalidResponse):
-        return f": {said[0].lower()}{said[1:]}; {_WHAT}"
+        return f": {said[0].lower()}{said[1:]}; {_HINT}"
     return f": {error or type(error).__name__}"

@@ -155,12 +155,12 @@ class MulticastNetwork:
 
     def receive(self, data: bytes, source: str, answer: Callable[[], None]) -> None:
         """Handle a packet: drop it, answer a query, or report the content of a response."""
-        if len(data) > MAX_PACKET_BYTES or len(data) < 12 or not self._is_near(source):
+        if len(data) > MAX_PACKET_BYTES or len(data) < 12 or not self._is_local_source(source):
             return
         is_response = bool(data[2] & 0x80)
         if is_response and MARK not in data:
             return
-        if not self._is_affordable():
+        if not self._within_rate_limit():
             self._overrun()
             return
         if not is_response:
@@ -172,14 +172,14 @@ class MulticastNetwork:
         if message.valid and (announcements := announcements_in(message)):
             self._received(announcements)
 
-    def _is_near(self, source: str) -> bool:
+    def _is_local_source(self, source: str) -> bool:
         try:
             address = ipaddress.ip_address(source.partition("%")[0])
         except ValueError:
             return False
         return any(address in network for network in self._networks)
 
-    def _is_affordable(self) -> bool:
+    def _within_rate_limit(self) -> bool:
         now = asyncio.get_running_loop().time()
         self._budget = min(float(BURST), self._budget + (now - self._counted_at) * PACKETS_PER_S)
         self._counted_at = now

@@ -71,13 +71,13 @@ class OneShotQuerier:
         loop = asyncio.get_running_loop()
         try:
             for sender in senders:
-                beside = _beside(sender)
+                sibling = _sibling_socket(sender)
                 try:
                     transport, _ = await loop.create_datagram_endpoint(
-                        lambda: _AnswerReceiver(self), sock=beside
+                        lambda: _AnswerReceiver(self), sock=sibling
                     )
                 except BaseException:
-                    beside.close()
+                    sibling.close()
                     raise
                 self._transports.append(transport)
         except BaseException:
@@ -122,7 +122,7 @@ class _AnswerReceiver(asyncio.DatagramProtocol):
         """Ignore socket errors, which are treated as packet loss."""
 
 
-def _beside(sender: socket.socket) -> socket.socket:
+def _sibling_socket(sender: socket.socket) -> socket.socket:
     """Create a socket with the same address and interface as `sender`, but a different port."""
     address = sender.getsockname()
     level, options = _MULTICAST_OPTIONS[socket.AddressFamily(sender.family)]
