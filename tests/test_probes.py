@@ -135,8 +135,8 @@ async def test_a_blocked_loop_is_measured_while_the_probes_stand(place: Place) -
 async def test_what_else_is_asked_is_refused_in_words(place: Place) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
-        assert await ask(probes, "/") == (404, "there is no such page; there are /livez, /healthz, /readyz\n")
-        assert await ask(probes, "/livez", "POST") == (405, "only GET and HEAD are answered\n")
+        assert await ask(probes, "/") == (404, "page not found; available pages: /livez, /healthz, /readyz\n")
+        assert await ask(probes, "/livez", "POST") == (405, "only GET and HEAD are allowed\n")
         assert await ask(probes, "/livez", "HEAD") == (200, "")
 
 

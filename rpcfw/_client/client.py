@@ -1,4 +1,4 @@
-"""The client: endpoints or a registry, middleware and a balancer are wired into one handler, and closed together."""
+"""The client, which combines endpoints or a registry, a balancer and middleware into one handler."""
 
 from __future__ import annotations
 
@@ -50,16 +50,24 @@ DEFAULT_TIMEOUT_S = 10.0
 
 
 class Client:
-    """Makes calls to the servers at one or more endpoints, or to those that a registry lists. Use it as ``async with``.
+    """An async client for one or more endpoints, or for the servers listed in a registry.
 
-    Connections are opened by the first calls. A client belongs to the event loop that first uses it; it may be shared
-    by all tasks of that loop. Leaving the ``async with`` closes the connections and fails calls still in progress.
+    Create one with `rpcfw.connect`, which documents the arguments, and use it with `async with`. Connections are opened
+    on first use. A client is bound to the first event loop that uses it and can be shared by all tasks on that loop.
+    Leaving the block closes the connections and fails any calls in progress.
+
+    Example:
+        ```python
+        async with rpcfw.connect("tcp://127.0.0.1:7000") as client:
+            order = await client.stub(Orders).get(7)
+        ```
 
     Attributes:
-        is_callers: a program made it, and is told when it does not close it; false for the clients within rpcfw.
+        is_callers: whether to emit a `ResourceWarning` if the client is never closed. False for the clients that rpcfw
+            creates internally.
     """
 
-    def __init__(  # noqa: PLR0913  # what a client is made of, one each
+    def __init__(  # noqa: PLR0913  # independent options
         self,
         source: Registry | Sequence[str | Endpoint],
         *,
@@ -134,7 +142,7 @@ class Client:
             return
         if not loop.is_closed():
             release = functools.partial(_release, loop, self._sole, self._cluster, self._own_registry)
-            # the garbage collector runs in any thread
+            # The garbage collector may run in any thread.
             loop.call_soon_threadsafe(release, context=self._context)
         if self.is_callers:
             message = f"unclosed {self!r}: use it as `async with`, or await its close()"
@@ -145,12 +153,12 @@ class Client:
 
     @property
     def handler(self) -> Handler:
-        """Where stubs send their calls: the top of the client's stack."""
+        """The outermost handler of the client's middleware stack. Stubs send their calls to it."""
         return self._handler
 
     @property
     def nodes(self) -> tuple[Node | Channel | DatagramChannel, ...]:
-        """The endpoints with their state, as the balancer sees them, of the services called so far."""
+        """The nodes of all services called so far, with the state that the balancer uses."""
         if self._sole is not None:
             return (self._sole,)
         assert self._cluster is not None
@@ -158,7 +166,7 @@ class Client:
 
     @property
     def channels(self) -> tuple[Channel | DatagramChannel, ...]:
-        """The connections to each endpoint, whatever is called there."""
+        """One channel per endpoint. A channel holds the connections that all services at the endpoint share."""
         if self._sole is not None:
             return (self._sole,)
         assert self._cluster is not None
@@ -166,20 +174,26 @@ class Client:
 
     @property
     def event_counts(self) -> Mapping[tuple[EventKind, str], int]:
-        """The number of events by kind and endpoint, since the client was made: for metrics."""
+        """The number of cluster events since the client was created, by kind and endpoint."""
         return {} if self._cluster is None else self._cluster.counts
 
     def watch(self, interface: type) -> None:
-        """Find and connect to the servers of an interface now, and not only when it is first called."""
+        """Start discovering and connecting to the servers of an interface before its first call."""
         self.attach()
         if self._cluster is not None:
             self._cluster.watch(spec_of(interface).name)
 
     async def ready(self, interface: type, nodes: int = 1) -> None:
-        """Wait until this number of servers of an interface can be called. Give it a limit by `asyncio.timeout`.
+        """Wait until at least `nodes` servers of an interface are available.
 
-        A program that starts may wait for its servers so, and a test for all of them. A client of a single endpoint
-        connects to it, and raises RpcError UNAVAILABLE when that fails.
+        Use this at startup or in tests. It has no timeout of its own, so wrap it in `asyncio.timeout`.
+
+        Args:
+            interface: the service interface.
+            nodes: the number of servers to wait for.
+
+        Raises:
+            RpcError: UNAVAILABLE if the client has a single endpoint and cannot connect to it.
         """
         self.attach()
         if self._cluster is not None:
@@ -188,22 +202,29 @@ class Client:
             await self._sole.connected()
 
     def stub(self, interface: Callable[..., S]) -> S:
-        """A stub of an interface, typed as the interface, without a generated file."""
+        """Return a stub for an interface. The stub is typed as the interface and needs no generated code."""
         return make_stub(interface, self)
 
     def attach(self) -> asyncio.AbstractEventLoop:
-        """The running loop, which is this client's own from the first use on. Raises RpcError on another loop."""
+        """Bind the client to the running event loop on first use, and return that loop.
+
+        Raises:
+            RpcError: the client is already bound to a different loop.
+        """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             if self._loop is not None:
                 raise wrong_loop()
             self._loop = loop
-            # its own, as it outlives the call that happened to be first; simulated loops put the host into one
+            # Use a fresh context, because the client outlives its first call. Simulated loops store the host in it.
             self._context = getattr(loop, "own_context", contextvars.Context)()
         return loop
 
     async def close(self) -> None:
-        """Close all connections. Calls in progress fail with UNAVAILABLE. May be called again."""
+        """Close all connections.
+
+        Calls in progress fail with UNAVAILABLE. It is safe to call this more than once.
+        """
         self._closed = True
         if self._sole is not None:
             await self._sole.close()
@@ -222,7 +243,7 @@ class Client:
         await self.close()
 
     def _found(self, source: Registry | Sequence[str | Endpoint]) -> Registry | list[Endpoint]:
-        """The registry, or the endpoints, that a client is made of."""
+        """Validate `source`, and return it as a registry or a list of endpoints."""
         if isinstance(source, str | Endpoint):
             raise TypeError(f"source={str(source)!r} is one endpoint: write connect({str(source)!r})")
         if not isinstance(source, Sequence):
@@ -230,7 +251,9 @@ class Client:
             return source
         urls = [text for text in source if isinstance(text, str) and is_registry_url(text)]
         if urls and len(source) > 1:
-            raise ValueError(f"{urls[0]!r} is a registry: give it alone, or give endpoints only")
+            raise ValueError(
+                f"{urls[0]!r} is a registry and cannot be combined with other endpoints or registries"
+            )
         if urls:
             self._own_registry = open_registry(urls[0])
             return self._own_registry
@@ -253,16 +276,16 @@ class Client:
 def _stack(
     middleware: Sequence[Middleware], retry: Retry | UnsetType | None, bottom: Handler, rng: random.Random
 ) -> Handler:
-    """The middleware, with the retries under it, so that it sees a call once.
+    """Build the middleware stack with `Retry` innermost, so that other middleware sees each call once.
 
-    Where nothing is said of retries, a `Retry` among the middleware is the only one, and an empty list has none.
+    If `retry` is unset, a `Retry` in `middleware` replaces the default, and an empty list disables retries.
     """
     if retry is None or (retry is UNSET and not middleware):
         return chain(middleware, bottom)
     if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):
         raise ValueError(
-            "a Retry within only_for would leave all other calls without retries: write "
-            'retry=Retry(per_method={"shop.Orders": 5}), or retry=None if that is meant'
+            "a Retry inside only_for would leave all other calls without retries: use "
+            'retry=Retry(per_method={"shop.Orders": 5}), or retry=None if this is intended'
         )
     with retries_in_stack() as found:
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
@@ -271,8 +294,8 @@ def _stack(
     if retry is UNSET:
         return chain(middleware, bottom)
     raise ValueError(
-        "retry= and middleware= both have a Retry, so that a call would be made as often as both say, multiplied; "
-        "leave the one among the middleware out"
+        "retry= and middleware= both contain a Retry, which would multiply the number of attempts; "
+        "remove the Retry from middleware="
     )
 
 
@@ -282,11 +305,11 @@ def _release(
     cluster: Cluster | None,
     registry: Registry | None,
 ) -> None:
-    """Close the connections of a client that was dropped without `close`, after its last calls."""
+    """Close the connections of a client that was garbage collected without `close`, once its calls end."""
     if isinstance(sole, Channel):
         sole.let_go()
         return
-    after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # a call may wait for a node that long
+    after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # a call may wait this long for a node
 
     def look() -> None:
         if cluster is not None and any(node.in_flight for node in cluster.nodes):
@@ -294,13 +317,13 @@ def _release(
             return
         for end in (sole, cluster, registry):
             if end is not None:
-                loop.create_task(end.close())  # what it waits for keeps it
+                loop.create_task(end.close())  # the future that it awaits keeps the task alive
 
     loop.call_later(after_s, look)
 
 
 @explains_names
-def connect(  # noqa: PLR0913  # the arguments of a client
+def connect(  # noqa: PLR0913  # mirrors the arguments of Client
     *servers: str | Endpoint | Registry,
     timeout_s: float | None = DEFAULT_TIMEOUT_S,
     balancer: Balancer | None = None,
@@ -311,36 +334,43 @@ def connect(  # noqa: PLR0913  # the arguments of a client
     cluster: ClusterOptions | None = None,
     observers: Sequence[Observer] = (),
 ) -> Client:
-    """A client of the given servers; nothing is opened before the first call.
+    """Create a client for the given servers. No connection is opened until the first call.
 
+    Example:
+        ```python
         async with rpcfw.connect("tcp://127.0.0.1:7000") as client:
             orders = client.stub(Orders)
+            order = await orders.get(7)
+        ```
 
     Args:
-        servers: one registry, by URL or as an object, or the endpoints of servers that serve the same services. A
-            registry given by URL is closed with the client, one given as an object is not.
-        timeout_s: for unary calls where neither the interface nor the caller says otherwise; None for no limit.
-        balancer: picks the node of each call; by default `PowerOfTwo`.
-        middleware: wraps every call, the first outermost. The retries stand under it.
-        retry: makes failed calls again; by default `Retry()`, None for no retries. Where it is not given, a `Retry`
-            among the middleware takes its place, and an empty list of middleware means no retries either.
-        options: how connections are kept, and sizes.
-        transports: by scheme; by default the standard ones. A registry cannot lead to any other: a client that is
-            given only ``tls`` never speaks without it.
-        cluster: how several nodes are watched and chosen. By default, a single endpoint is called without any of it.
-        observers: are told of each call, and of each attempt at it; see `Observer`.
+        servers: the endpoints of servers that provide the same services, or a single registry as a URL or an object.
+            The client closes a registry that it opened from a URL, but not one passed as an object.
+        timeout_s: the timeout for unary calls, unless the interface or the caller sets one. None disables it.
+        balancer: selects the node for each call. Defaults to `PowerOfTwo`.
+        middleware: wraps every call. The first item is the outermost, and retries happen inside the last.
+        retry: the retry policy. Defaults to `Retry()`, and None disables retries. If you omit it, a `Retry` in
+            `middleware` replaces the default, and an empty `middleware` list disables retries.
+        options: connection settings and size limits.
+        transports: the transport for each URL scheme. Defaults to the built-in transports. Registry entries with other
+            schemes are ignored, so a client that only has `tls` never connects without TLS.
+        cluster: settings for monitoring and selecting nodes. If you omit it and pass a single endpoint, the client
+            calls that endpoint directly.
+        observers: notified of each call and each attempt. See `Observer`.
 
     Raises:
-        ValueError: an endpoint or the URL of a registry cannot be read.
-        TypeError: an argument is of the wrong kind; the message says which, and what to write.
+        ValueError: an endpoint or registry URL is invalid.
+        TypeError: an argument has the wrong type.
     """
     registries = [server for server in servers if not isinstance(server, str | Endpoint | list | tuple)]
     for registry in registries:
         _check_registry(registry)
     if registries and len(servers) > 1:
-        raise ValueError(f"{registries[0]!r} is a registry: give it alone, or give endpoints only")
+        raise ValueError(
+            f"{registries[0]!r} is a registry and cannot be combined with other endpoints or registries"
+        )
     return Client(
-        registries[0] if registries else servers,  # type: ignore[arg-type]  # told apart above
+        registries[0] if registries else servers,  # type: ignore[arg-type]  # checked above
         timeout_s=timeout_s,
         balancer=balancer,
         middleware=middleware,
@@ -353,7 +383,7 @@ def connect(  # noqa: PLR0913  # the arguments of a client
 
 
 def _check_registry(source: object) -> None:
-    """Refuse what is given in the place of a registry and is none."""
+    """Raise TypeError if `source` is not a registry."""
     if source is None or isinstance(source, int | float | bytes | Mapping):
         port = source if isinstance(source, int) and not isinstance(source, bool) else 7000
         raise TypeError(
@@ -364,7 +394,7 @@ def _check_registry(source: object) -> None:
 
 
 def _check_scheme(server: object) -> None:
-    """Refuse a URL whose scheme neither an endpoint nor a registry has, and say which one may be meant."""
+    """Raise ValueError for a URL with an unknown scheme, and suggest a similar scheme."""
     if not isinstance(server, str):
         return
     if plain_url(server).partition(":")[0].lower() in SCHEMES:

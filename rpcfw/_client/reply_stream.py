@@ -1,7 +1,7 @@
-"""The stream that a stub returns: its call begins when the first item is asked for, and ends when the stream is closed.
+"""The stream returned by a stub. The call starts when the first item is requested and ends when the stream closes.
 
-A reader may be cancelled while it waits for an item, and ask again. Not every stream of a middleware permits that, so a
-task makes the call, and asks for the first items in place of the reader.
+A reader that is cancelled while waiting for an item may read again. Streams returned by middleware do not always
+support this, so a separate task makes the call and fetches the first items for the reader.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from rpcfw.errors import Code, RpcError
 
 
 class ReplyStream(Items):
-    """The items of a reply. Closing the stream, or letting go of it before its end, ends the call.
+    """The items of a streamed reply. Closing the stream or dropping all references to it cancels the call.
 
     Args:
-        path: the method's name, for errors.
-        call: makes the call, and gives an async iterator of items that can be closed.
+        path: the method name, for error messages.
+        call: makes the call and returns a closable async iterator of items.
     """
 
     __slots__ = ("_reply",)
@@ -39,7 +39,7 @@ class ReplyStream(Items):
 
 
 class _Reply:
-    """The batches of a reply, apart from the stream that is read: tracebacks and tasks may keep this, and not that."""
+    """The batches of a reply. This is a separate object, so that tasks and tracebacks do not keep the stream alive."""
 
     cancel_safe = True
 
@@ -48,14 +48,14 @@ class _Reply:
         self._call = call
         self._over = False
         self._items: Any = None
-        self._batches: AsyncIterator[Batch] | None = None  # once they can be asked for directly
+        self._batches: AsyncIterator[Batch] | None = None  # set once batches can be read directly
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context: contextvars.Context | None = None
         self._task: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._given: Batch | BaseException | None = None  # what the task had to give, until somebody takes it
+        self._given: Batch | BaseException | None = None  # the task's output, until a reader takes it
         self._readers = Notifier()
-        self._asked: asyncio.Future[None] | None = None  # what the task waits for between two batches
+        self._asked: asyncio.Future[None] | None = None  # awaited by the task between batches
         self._maker = _current_task()
         self._watches_maker = self._interrupted = False
 
@@ -69,12 +69,12 @@ class _Reply:
         return self._batches.__anext__()
 
     async def aclose(self) -> None:
-        """End the call, if it was made. A task that waits for an item all the same is told so."""
+        """Cancel the call if it has started, and wake any reader that is waiting for an item."""
         self._over = True
         if self._task is not None and not self._task.done():
             self._task.cancel()
             await asyncio.wait([self._task])
-            self._task = None  # its error keeps what it was cancelled in
+            self._task = None  # its exception references the cancelled frames
         self._given = None
         self._readers.notify()
         await self._close_items()
@@ -84,11 +84,13 @@ class _Reply:
         if items is not None:
             await items.aclose()
 
-    # when nobody reads it any more
+    # Cleanup of abandoned streams
 
     def interrupted(self) -> None:
-        """A wait for an item was cancelled. The reader may ask again; not if that ends the task which made the
-        stream, although that may be kept, and the stream with it.
+        """Record that a read was cancelled.
+
+        The reader may read again. If the cancellation ends the task that created the stream, the call is closed,
+        because a reference to that task could keep the stream alive.
         """
         self._interrupted = True
         maker = self._maker()
@@ -102,7 +104,7 @@ class _Reply:
             self._leave()
 
     def let_go(self, *, over: bool) -> None:
-        """The stream is gone. Called from any thread, since the garbage collector runs in all of them."""
+        """Clean up after the stream was garbage collected. This may be called from any thread."""
         loop = self._loop
         self._over |= over
         if loop is None or loop.is_closed():
@@ -117,16 +119,16 @@ class _Reply:
         if maker is not None and self._watches_maker:
             maker.remove_done_callback(self._maker_ended)
         if self._over:
-            self._given = None  # an error that nobody has seen: its traceback leads back here
+            self._given = None  # an unretrieved error whose traceback references this object
         elif self._loop is not None:
             self._closing = self._loop.create_task(self.aclose(), context=self._context)
 
-    # by way of the task
+    # Reading through the task
 
     async def _relayed(self) -> Batch:
         asked = False
         while self._given is None:
-            if self._batches is not None:  # another reader has taken the first
+            if self._batches is not None:  # another reader took the first batch
                 return await self._batches.__anext__()
             if self._over:
                 raise self._closed() if asked else StopAsyncIteration
@@ -142,7 +144,7 @@ class _Reply:
                 raise given
             return given
         finally:
-            del given  # whose traceback has this frame: a reference cycle
+            del given  # its traceback references this frame, which would form a cycle
 
     def _begin(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -150,7 +152,7 @@ class _Reply:
         self._task = self._loop.create_task(self._relay(), name=f"rpcfw {self._path}")
 
     async def _relay(self) -> None:
-        """Make the call, and give each batch when it is asked for."""
+        """Make the call, and deliver each batch on request."""
         outcome: BaseException = self._closed()
         try:
             self._items = await self._call()
@@ -184,6 +186,6 @@ class _Reply:
 
 
 def _current_task() -> Callable[[], asyncio.Task[Any] | None]:
-    """The task that runs, without keeping it."""
+    """Return a weak reference to the current task."""
     task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
     return weakref.ref(task) if task is not None else lambda: None

@@ -1,7 +1,7 @@
-"""Stubs: objects with the methods of an interface, each of which makes a call.
+"""Stubs: objects that have the methods of an interface and turn each method call into an RPC.
 
-Generated stubs and `make_stub`, which needs no generated file, both only name the method and hand its arguments to the
-client's handler, so both behave the same.
+Generated stubs and those from `make_stub` behave the same. Both just pass the method and its arguments to the client's
+handler.
 """
 
 from __future__ import annotations
@@ -34,32 +34,41 @@ S = TypeVar("S")
 F = TypeVar("F", bound=Callable[..., Any])
 _FOREVER = math.inf
 _NAMED_CALLS = 100
-"""The number of calls of a stub whose coroutines are named after their method."""
+"""The number of initial calls per stub whose coroutines are named after their method."""
 _PASSED_S = -1e-9
-"""Stands for a timeout that has passed: not 0, which would count as no option."""
+"""Represents an expired timeout. 0 cannot be used, because it would be treated as unset."""
 _UNARY = CallKind.UNARY
 
 
 class Caller(Protocol):
-    """What a stub needs of a client."""
+    """The interface that a stub requires from a client."""
 
     @property
     def handler(self) -> Handler:
-        """Where calls go."""
+        """The handler that receives the calls."""
         ...
 
     @property
     def timeout_s(self) -> float | None:
-        """Seconds a unary call may take where neither the interface nor the caller says otherwise."""
+        """The timeout for unary calls in seconds, unless the interface or the caller sets one."""
         ...
 
     def attach(self) -> AbstractEventLoop:
-        """The running loop. Raises RpcError when the client belongs to another one."""
+        """Return the running loop. Raises RpcError if the client is bound to a different loop."""
         ...
 
 
 class Stub(core.Stub):
-    """Base of generated stubs. Cheap to make, shares the client's connections, safe for many tasks at a time."""
+    """The base class of stubs.
+
+    Stubs are cheap to create, share their client's connections, and can be used by many tasks concurrently.
+
+    Example:
+        ```python
+        orders = OrdersStub(client)
+        order = await orders.with_options(timeout_s=0.2).get(7)
+        ```
+    """
 
     __slots__ = ()
 
@@ -98,15 +107,16 @@ class Stub(core.Stub):
         reply_metadata: dict[str, str | bytes] | None = None,
         route: CallRoute | None = None,
     ) -> Self:
-        """A copy of this stub whose calls carry these options; what is not given stays.
+        """Return a copy of this stub with the given call options. Omitted options keep their values.
 
         Args:
-            timeout_s: seconds a call may take, instead of the interface's or the client's. What is left of a time that
-                is over, 0 or less, fails the call with DEADLINE_EXCEEDED.
-            metadata: sent with each call, beside what this stub has: lower-case names to text or bytes. A name that it
-                has gets the new value, and None takes it out.
-            reply_metadata: a dict that is filled with what the server sends back beside the reply.
-            route: is filled with who decided what for the call: router, balancer, breaker, retry. For one call.
+            timeout_s: the timeout for each call in seconds, overriding the interface and the client. With 0 or a
+                negative fraction, as computed from a passed deadline, the call fails with DEADLINE_EXCEEDED. A negative
+                whole number such as -1 raises ValueError.
+            metadata: added to the stub's metadata and sent with each call. Names are lowercase, and values are `str` or
+                `bytes`. An existing name is overwritten, and None removes it.
+            reply_metadata: a dict that receives the metadata of the server's reply.
+            route: records the decisions of routers, balancer, breakers and retries. Use it for a single call.
         """
         check_timeout(timeout_s, "with_options", may_have_passed=True)
         stub = copy.copy(self)
@@ -121,7 +131,7 @@ class Stub(core.Stub):
         return stub
 
     def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[T]:  # pyright: ignore[reportInvalidTypeVarUse]
-        """Make a call whose reply is one value, of the type that the generated method declares."""
+        """Make a call that returns a single value of the type declared by the generated method."""
         loop: Any = self._loop
         if not (
             self._thread._is_owned() and loop.is_running() if ASKS_SYSTEM else get_running_loop() is loop
@@ -140,15 +150,16 @@ class Stub(core.Stub):
         )
 
     def _call_by_name(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[Any]:
-        """Make one of the first calls, or any in debug mode: its name is what Python tells of a missing `await`.
+        """Make a call and name its coroutine, so that a "never awaited" warning shows the method.
 
-        To name every call would cost each of them some 50 ns.
+        Only the first calls and calls in debug mode are named, because naming costs about 50 ns per call.
         """
         loop = self._client.attach()
         self._loop = telling(loop) if ASKS_SYSTEM else loop
         self._thread = mark_of_thread()
         call: Any = self._call(method, arguments)
-        with contextlib.suppress(AttributeError):  # a middleware may return what is no coroutine
+        # Middleware may return an awaitable that is not a coroutine.
+        with contextlib.suppress(AttributeError):
             call.__qualname__ = f"{method.service}.{method.attribute}"
         self._named_calls += 1
         if self._named_calls < _NAMED_CALLS or loop.get_debug():
@@ -157,7 +168,7 @@ class Stub(core.Stub):
         return awaitable
 
     def _stream(self, method: MethodSpec, arguments: tuple[Any, ...]) -> AsyncIterator[T]:  # pyright: ignore[reportInvalidTypeVarUse]
-        """Make a call whose reply is a stream. The call begins when the stream is first asked for an item."""
+        """Make a call that returns a stream. The call starts when the first item is requested."""
         return ReplyStream(method.path, functools.partial(self._call, method, arguments))
 
 
@@ -174,38 +185,44 @@ def with_options(
     reply_metadata: dict[str, str | bytes] | None = None,
     route: CallRoute | None = None,
 ) -> S:
-    """A copy of a stub whose calls carry these options: `Stub.with_options` for stubs that are typed as an interface.
+    """Return a copy of a stub with the given call options.
 
+    Use this instead of `Stub.with_options` if the stub is typed as an interface. It takes the same options.
+
+    Example:
+        ```python
         orders = client.stub(Orders)
         await rpcfw.with_options(orders, timeout_s=0.2).get(7)
+        ```
 
     Raises:
-        TypeError: it is not a stub.
+        TypeError: `stub` is not a stub.
     """
     make = getattr(stub, "with_options", None)
     if make is None:
-        raise TypeError(f"{stub!r} is not a stub; make one with client.stub(Interface)")
+        raise TypeError(f"{stub!r} is not a stub; create one with client.stub(Interface)")
     copied: S = make(timeout_s=timeout_s, metadata=metadata, reply_metadata=reply_metadata, route=route)
     return copied
 
 
 def make_stub(interface: Callable[..., S], client: Caller) -> S:
-    """A stub of an interface without a generated file, typed as the interface.
+    """Create a stub for an interface class without generated code. The stub is typed as the interface.
 
-    The parameter is a class; it is declared as a callable because type checkers refuse a Protocol as ``type[S]``.
+    `interface` is annotated as a callable because type checkers reject a Protocol as `type[S]`.
 
-    Raises InterfaceError when the class is not decorated with `@rpcfw.service`.
+    Raises:
+        InterfaceError: the class is not decorated with `@rpcfw.service`.
     """
     declared: Any = interface
     if isinstance(declared, str):
         raise InterfaceError(
-            f"stub({declared!r}): a stub is made of the interface, a class, not of its name: write "
-            f"stub({declared.rpartition('.')[2] or 'Interface'}); without the class, rpcfw.generic makes calls by name"
+            f"stub({declared!r}): expected the interface class, not its name: write "
+            f"stub({declared.rpartition('.')[2] or 'Interface'}); to call methods by name, use rpcfw.generic"
         )
     if not isinstance(declared, type):
         name = type(declared).__name__
         raise InterfaceError(
-            f"a stub is made of a class, not of an instance: say stub({name}), without parentheses"
+            f"expected an interface class, not an instance: write stub({name}), without parentheses"
         )
     stub: Any = _stub_class(declared)(client)
     return stub  # type: ignore[no-any-return]  # it has the interface's methods
@@ -214,10 +231,10 @@ def make_stub(interface: Callable[..., S], client: Caller) -> S:
 @functools.lru_cache(maxsize=1024)
 def _stub_class(interface: type) -> type[Stub]:
     spec, methods = spec_of(interface), dict[str, Any]()
-    for each in reversed(specs_of(interface)):  # so that the first has the last word, as in Python
+    for each in reversed(specs_of(interface)):  # earlier bases take precedence, as in Python
         for method in each.methods.values():
             call: Any = _method(method)
-            # For help(). Early releases of Python 3.11 fail to give the signature of a mock.
+            # For help(). Early releases of Python 3.11 cannot get the signature of a mock.
             with contextlib.suppress(TypeError):
                 call.__signature__ = signature_of(getattr(each.interface, method.attribute))
             methods[method.attribute] = call
@@ -252,7 +269,7 @@ def as_coroutine_function(function: F) -> F:
 
 
 def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
-    """Arguments in the order of the signature, with defaults. Raises TypeError as a wrong call of a function does."""
+    """Return the arguments in signature order, with defaults applied. Raises TypeError if they do not match."""
     names = [parameter.name for parameter in method.parameters]
     positional = [parameter.name for parameter in method.parameters if not parameter.keyword_only]
     if len(arguments) > len(positional):
@@ -270,16 +287,16 @@ def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[s
     for parameter in method.parameters:
         if parameter.name not in given:
             if parameter.default is REQUIRED:
-                raise TypeError(f"{method.path} lacks the argument {parameter.name!r}")
+                raise TypeError(f"{method.path} is missing the argument {parameter.name!r}")
             given[parameter.name] = parameter.default
     return tuple(given[name] for name in names)
 
 
 def wrong_loop() -> RpcError:
-    """A client was used on a loop that is not its own."""
+    """Return the error for a client that is used on a different event loop."""
     return RpcError(
         Code.FAILED_PRECONDITION,
-        "this client belongs to another event loop, or was made before a fork; make a client in each process and loop",
+        "this client belongs to another event loop, or was created before a fork; create one per process and loop",
         executed=False,
     )
 

@@ -1,6 +1,6 @@
-"""Streams between threads and an event loop: iterables that a call reads, and items that a thread takes.
+"""Streams between threads and an event loop, in both directions.
 
-They are for the blocking client, whose loop runs in a thread of its own.
+The blocking client uses them, because its event loop runs in a separate thread.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _END = object()
 
 
 class Pipe:
-    """Items on their way from the loop to a waiting thread, a bounded number of them."""
+    """A bounded queue of items from the event loop to a waiting thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -29,7 +29,7 @@ class Pipe:
         self._room = asyncio.Event()
 
     async def fill(self, items: AsyncIterator[Any]) -> None:
-        """On the loop: put items in until they end, waiting while there is no room."""
+        """Add all items, waiting while the queue is full. Runs on the event loop."""
         async for item in items:
             with self._changed:
                 self._items.append(item)
@@ -40,13 +40,13 @@ class Pipe:
                 await self._room.wait()
 
     def end(self) -> None:
-        """From any thread: nothing more comes."""
+        """Mark the end of the items. Can be called from any thread."""
         with self._changed:
             self._ended = True
             self._changed.notify()
 
     def drain(self) -> Iterator[Any]:
-        """In the thread: take items out until they end."""
+        """Yield the items until they end. Runs in the consuming thread."""
         while True:
             with self._changed:
                 while not self._items and not self._ended:
@@ -54,24 +54,24 @@ class Pipe:
                 items, self._items = self._items, deque()
             if not items:
                 return
-            with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits for room
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits for space
                 self._loop.call_soon_threadsafe(self._room.set)
             yield from items
 
 
 class Feed:
-    """A plain iterable as an async one: the loop asks for each item, and a thread gets it.
+    """Adapts a sync iterable to an async one. The event loop requests each item, and a thread fetches it.
 
-    Generators, cursors of a database and the like are read in the thread that makes the call, since they may work in no
-    other. What may wait for input without end has a thread of its own, so that the call can end meanwhile: what has a
-    descriptor, as a file, and iterators that are written as a class.
+    Generators, database cursors and similar iterables are read in the calling thread, because they may not work in
+    another one. Iterables that may block indefinitely get a separate thread, so that the call can end while they wait.
+    These are objects with a file descriptor and iterators implemented as a class.
 
     Args:
         items: the iterable.
-        in_thread: read it in a thread of its own, whatever it is.
+        in_thread: always read the iterable in a separate thread.
 
     Attributes:
-        is_callers: whether the caller's thread is to call `serve`.
+        is_callers: whether the calling thread must run `serve`.
     """
 
     def __init__(self, items: Iterable[Any], *, in_thread: bool = False) -> None:
@@ -83,9 +83,9 @@ class Feed:
         self.is_callers = not (in_thread or is_class or hasattr(items, "fileno"))
 
     async def items(self) -> AsyncIterator[Any]:
-        """On the loop: the items."""
+        """Yield the items on the event loop."""
         loop = asyncio.get_running_loop()
-        if not self.is_callers:  # a daemon, so that an item that never comes holds nobody up
+        if not self.is_callers:  # a daemon thread, so that a blocked read does not prevent exit
             threading.Thread(target=self.serve, name="rpcfw-items", daemon=True).start()
         try:
             while True:
@@ -99,11 +99,11 @@ class Feed:
             self.end()
 
     def end(self) -> None:
-        """From any thread: no more items are wanted."""
+        """Stop requesting items. Can be called from any thread."""
         self._wanted.put(None)
 
     def serve(self) -> None:
-        """In the thread: get an item each time that one is wanted, until none is."""
+        """Fetch one item per request until `end` is called. Runs in the reading thread."""
         while (wanted := self._wanted.get()) is not None:
             loop, asked = wanted
             item, error = _END, None
@@ -111,8 +111,8 @@ class Feed:
                 item = next(self._items, _END)
             except Exception as raised:
                 error = raised
-            except BaseException as raised:  # which would end the loop as well
-                _answer(loop, asked, None, RuntimeError(f"the stream was cut short by {raised!r}"))
+            except BaseException as raised:  # passing this on would stop the event loop too
+                _answer(loop, asked, None, RuntimeError(f"the stream was interrupted by {raised!r}"))
                 raise
             if not _answer(loop, asked, item, error):
                 return
@@ -121,7 +121,7 @@ class Feed:
 def _answer(
     loop: asyncio.AbstractEventLoop, asked: asyncio.Future[Any], item: Any, error: Exception | None
 ) -> bool:
-    """Give the loop what it has asked for; False when it is closed."""
+    """Pass an item or error to the event loop. Returns False if the loop is closed."""
     try:
         loop.call_soon_threadsafe(_settle, asked, item, error)
     except RuntimeError:

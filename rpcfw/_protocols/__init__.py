@@ -1,1 +1,1 @@
-"""The protocols that a server speaks, and the dispatcher that runs their calls."""
+"""The server protocols, and the dispatcher that runs their calls."""

@@ -1,7 +1,7 @@
-"""How a server ends without losing a call: it leaves its registries, waits for calls to end, and cuts off the rest.
+"""Graceful shutdown: deregister, wait for calls to finish, then cancel the remaining ones.
 
-`Server._end` takes these steps in order. After the first it stops listening and tells its clients to leave; after the
-last it closes the lifespan.
+`Server._end` runs these steps in order. After the first step it stops listening and asks clients to disconnect. After
+the last it exits the lifespan.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from rpcfw._protocols.native.server.connections import ServerConnections
 logger = get_logger("rpcfw")
 
 PARTING_S = 2.0
-"""How long a drain waits for registries to take a server off their lists."""
+"""The timeout for deregistration during shutdown."""
 ENDING_S = 1.0
-"""How long handlers may take to end once they are cancelled, and links to deliver their last bytes."""
+"""The time allowed for cancelled handlers to exit and for connections to flush their last bytes."""
 
 
 class Drain:
-    """The end of one server.
+    """The graceful shutdown of one server.
 
     Args:
         dispatcher: runs the calls.
-        connections: of its clients.
-        datagrams: what comes without a connection.
-        protocols: those that it serves beside rpcfw's own.
+        connections: the client connections.
+        datagrams: the datagram listeners.
+        protocols: the protocols served in addition to the native one.
 
     Attributes:
-        before: hooks that run while the server still takes calls, such as to leave a registry or hand over leadership.
-        cut: set it to end all waits at once.
+        before: hooks that run while the server still accepts calls, for example to deregister or transfer leadership.
+        cut: set this event to stop waiting immediately.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Drain:
         self.cut = asyncio.Event()
 
     async def run_hooks(self, timeout_s: float) -> None:
-        """Run the hooks of `before` together, and cancel those that take longer than the timeout."""
+        """Run the `before` hooks concurrently, and cancel those that exceed the timeout."""
         leaving = asyncio.gather(*(leave() for leave in self.before), return_exceptions=True)
         cut = asyncio.ensure_future(self.cut.wait())
         either: list[asyncio.Future[Any]] = [leaving, cut]
@@ -66,16 +66,14 @@ class Drain:
             with contextlib.suppress(asyncio.CancelledError):
                 await leaving
             if not self.cut.is_set():
-                logger.warning(
-                    "leaving a registry, or another step before the drain, took over %g s", timeout_s
-                )
+                logger.warning("deregistration or another shutdown hook took longer than %g s", timeout_s)
             return
         for outcome in leaving.result():
             if isinstance(outcome, Exception):
-                logger.warning("before the drain: %s", outcome)
+                logger.warning("shutdown hook failed: %s", outcome)
 
     async def wait_for_calls(self, grace_s: float) -> None:
-        """Wait until clients have left, and all protocols are drained; no longer than the grace."""
+        """Wait up to `grace_s` seconds for clients to disconnect and for all protocols to drain."""
         waiting = [asyncio.ensure_future(event) for event in (self._all_ended(), self.cut.wait())]
         try:
             await asyncio.wait(waiting, timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
@@ -84,7 +82,7 @@ class Drain:
                 task.cancel()
 
     async def cut_off(self) -> None:
-        """Cancel the handlers that still run, and close all links."""
+        """Cancel the remaining handlers and close all connections."""
         self._datagrams.close()
         connections = self._connections.cut_off()
         self._dispatcher.cut_off()

@@ -1,6 +1,6 @@
-"""Resources of a server, such as a pool of database connections, which are opened before it serves and closed after.
+"""Server lifespan: opens resources such as a database pool at startup and closes them at shutdown.
 
-Like ASGI's lifespan, but with an ordinary async context manager. Nothing here depends on servers.
+This is like ASGI's lifespan, but uses an ordinary async context manager. The module does not depend on the server.
 """
 
 from __future__ import annotations
@@ -17,47 +17,49 @@ LifespanSource: TypeAlias = AbstractAsyncContextManager[Any] | Callable[[], Abst
 """An async context manager, or a function without parameters that returns one and is called on the server's loop."""
 PATIENCE_S = 3.0
 """The minimum time for closing, even if less is left of the server's grace period."""
-_EXAMPLE = "a function under @contextlib.asynccontextmanager, or an object with __aenter__ and __aexit__"
-# What a function under @contextlib.asynccontextmanager returns.
+_EXAMPLE = (
+    "a function decorated with @contextlib.asynccontextmanager, or an object with __aenter__ and __aexit__"
+)
+# The type returned by a function decorated with @contextlib.asynccontextmanager.
 _Once: Any = contextlib._AsyncGeneratorContextManager
 _NOTES = ("when the lifespan began", "when the lifespan ended")
 
 
 def is_manager(value: object) -> bool:
-    """Whether an object is an async context manager."""
+    """Return whether an object is an async context manager."""
     return not isinstance(value, type) and hasattr(type(value), "__aenter__") and hasattr(value, "__aexit__")
 
 
 def check_lifespan(source: object) -> None:
-    """Raise TypeError unless it is an async context manager or a function that may return one."""
+    """Raise TypeError unless `source` is an async context manager or a function that may return one."""
     if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
-        raise TypeError(
-            f"lifespan={_name(source)} lacks a decorator: put @contextlib.asynccontextmanager over it"
-        )
+        raise TypeError(f"lifespan={_name(source)} must be decorated with @contextlib.asynccontextmanager")
     if not is_manager(source) and not callable(source):
         raise TypeError(f"lifespan={source!r} cannot be entered: write {_EXAMPLE}")
 
 
 def failed_in(error: BaseException) -> str:
-    """Whether a lifespan raised this error, and when, as text; empty if none did."""
+    """Return the lifespan phase in which an error was raised, or an empty string if no lifespan raised it."""
     return next((note for note in getattr(error, "__notes__", ()) if note in _NOTES), "")
 
 
 @contextlib.asynccontextmanager
 async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> AsyncIterator[Any]:
-    """Enter a lifespan, and leave it within `patience_s()` seconds at the end. Gives the value of its block.
+    """Enter a lifespan and yield its value. Exiting it may take at most `patience_s()` seconds.
 
     Raises:
-        TimeoutError: leaving it took too long and was cancelled.
+        TimeoutError: exiting took too long and was cancelled.
     """
     try:
         manager: Any = source() if callable(source) and not is_manager(source) else source
         if not is_manager(manager):
-            raise TypeError(f"{_name(source)} gave {manager!r}, which cannot be entered: write {_EXAMPLE}")
+            raise TypeError(
+                f"{_name(source)} returned {manager!r}, which cannot be entered: write {_EXAMPLE}"
+            )
         if isinstance(manager, _Once) and not hasattr(manager, "args"):
             name = _name(manager)
             raise RuntimeError(
-                f"{name}() was entered before, which works once; give the function: lifespan={name}"
+                f"{name}() can only be entered once; pass the function instead: lifespan={name}"
             )
         value = await manager.__aenter__()
     except Exception as error:
@@ -75,14 +77,14 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
 async def _leave(
     manager: AbstractAsyncContextManager[Any], patience_s: float, cause: BaseException | None
 ) -> bool | None:
-    told = (None, None, None) if cause is None else (type(cause), cause, cause.__traceback__)
+    exc_info = (None, None, None) if cause is None else (type(cause), cause, cause.__traceback__)
     limit = asyncio.timeout(patience_s)
     try:
         async with limit:
-            return await manager.__aexit__(*told)
+            return await manager.__aexit__(*exc_info)
     except Exception as error:
         if limit.expired():
-            late = TimeoutError(f"{_name(manager)} was not left within {patience_s:g} s")
+            late = TimeoutError(f"{_name(manager)} did not exit within {patience_s:g} s")
             late.add_note(_NOTES[1])
             raise late from None
         if error is not cause:
@@ -91,17 +93,17 @@ async def _leave(
 
 
 class Lifespan:
-    """Enters and leaves a lifespan in its own task.
+    """Enters and exits a lifespan in a dedicated task.
 
     A server may be started and drained by different tasks, but some context managers, such as task groups, must be
-    entered and left in the same task.
+    entered and exited in the same task.
 
     Args:
         source: the context manager.
-        on_end: called if it ends by itself, such as when a task of its task group has failed.
+        on_end: called if the lifespan exits early, for example because a task in its task group failed.
 
     Attributes:
-        context: the context with the variables that it has set.
+        context: holds the context variables that the lifespan has set.
     """
 
     def __init__(self, source: LifespanSource, on_end: Callable[[], object]) -> None:
@@ -114,7 +116,7 @@ class Lifespan:
         self.context = contextvars.Context()
 
     async def enter(self) -> None:
-        """Enter the lifespan. Raises its error. Cancelling this cancels it."""
+        """Enter the lifespan. Its exceptions propagate, and cancelling this call cancels it."""
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
         self.context = contextvars.copy_context()
@@ -130,7 +132,7 @@ class Lifespan:
         self._task.add_done_callback(self._ended)
 
     async def leave(self, patience_s: float) -> None:
-        """Leave the lifespan. Raises its error, or TimeoutError after `patience_s` seconds."""
+        """Exit the lifespan. Its exceptions propagate, and TimeoutError is raised after `patience_s` seconds."""
         if self._task is None:
             return
         self._patience_s = patience_s
@@ -144,7 +146,7 @@ class Lifespan:
             begun.set_result(None)
             await self._leaving.wait()
         if not self._leaving.is_set():
-            raise RuntimeError(f"{_name(self._source)} ended while the server served")
+            raise RuntimeError(f"{_name(self._source)} exited while the server was running")
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not self._leaving.is_set() and not task.cancelled():

@@ -68,7 +68,7 @@ class ObjectCopy(NamedTuple):
             kind = getattr(kind, part)
         values: dict[str, Any] = {}
         for name, data in self.attributes.items():
-            with contextlib.suppress(Exception):  # then it is handled like one that cannot be pickled
+            with contextlib.suppress(Exception):  # on failure, treat it as unpicklable
                 if data is not None:
                     values[name] = pickle.loads(data)
         missing = self.attributes.keys() - values.keys()

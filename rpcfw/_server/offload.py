@@ -1,7 +1,7 @@
-"""Runs blocking code in a thread, and computations in another process.
+"""Runs blocking code in a thread, and CPU-bound code in another process.
 
-Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles an object of
-the user, so none can break it.
+Arguments and results are passed to other processes as encoded messages. The pool itself never unpickles user objects,
+so they cannot break it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class Executors:
-    """The thread pool and the process pool of a server, made when a call first needs them.
+    """The thread pool and process pool of a server. Each is created on first use.
 
     Args:
         threads: the maximum number of threads.
@@ -61,14 +61,14 @@ class Executors:
         return self._copies[key]
 
     def threads(self) -> Executor:
-        """The pool for blocking code."""
+        """Return the thread pool."""
         if self._threads is None:
             self._check_open()
             self._threads = ThreadPoolExecutor(self._sizes[0], thread_name_prefix="rpcfw-handler")
         return self._threads
 
     def processes(self) -> Executor:
-        """The pool for computations."""
+        """Return the process pool."""
         if self._processes is None:
             self._check_open()
             from concurrent.futures import ProcessPoolExecutor  # imported here, as few servers need it
@@ -79,13 +79,13 @@ class Executors:
         return self._processes
 
     def replace(self, broken: Executor) -> None:
-        """Replace a broken process pool at the next call. Each call of the broken pool reports it; the first counts."""
+        """Discard a broken process pool, so that the next call creates a new one. Repeated reports are ignored."""
         if broken is self._processes:
             self._processes = None
             broken.shutdown(wait=False)
 
     def close(self) -> None:
-        """Start no further work, without waiting for running work."""
+        """Stop accepting work, without waiting for running work to finish."""
         self._closed = True
         for executor in (self._threads, self._processes):
             if executor is not None:
@@ -97,21 +97,30 @@ class Executors:
 
 
 def in_thread(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
-    """Decorate a blocking method so that it can be awaited and runs in a thread.
+    """Decorate a blocking method so that it runs in a thread and can be awaited.
 
+    A server also runs an undecorated `def` method in a thread. The decorator additionally lets type checkers know that
+    the stub's method must be awaited, and that the method implements an `async def` of an interface.
+
+    Example:
+        ```python
         @rpcfw.in_thread
         def read(self, path: str) -> str: ...
-
-    A server does the same with a plain ``def``. With the decorator, type checkers also know that a stub's method is
-    awaited, and that the method implements the ``async def`` of an interface.
+        ```
     """
     return _offloaded(function, "thread")
 
 
 def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, T]]:
-    """Like `in_thread`, for computations: a server runs the method in another process.
+    """Decorate a CPU-bound method so that the server runs it in another process.
 
-    If it is awaited on the object itself, without a server, it runs in a thread.
+    The decorated method can be awaited. If you call it directly on the object, without a server, it runs in a thread.
+
+    Example:
+        ```python
+        @rpcfw.in_process
+        def factorize(self, number: int) -> list[int]: ...
+        ```
     """
     return _offloaded(function, "process")
 
@@ -119,7 +128,7 @@ def in_process(function: Callable[P, T]) -> Callable[P, CoroutineType[Any, Any, 
 def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, CoroutineType[Any, Any, T]]:
     if is_async(function):
         raise InterfaceError(
-            f"@rpcfw.in_{offload} stands above {getattr(function, '__qualname__', function)}, an `async def`, which "
+            f"@rpcfw.in_{offload} cannot decorate {getattr(function, '__qualname__', function)}: an `async def` "
             "runs on the event loop; write `def`, or remove the decorator"
         )
 
@@ -135,7 +144,7 @@ def _offloaded(function: Callable[P, T], offload: Offload) -> Callable[P, Corout
 
 
 def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[..., Any]:
-    """A function that takes all arguments by position, in the order of the signature, even keyword-only ones."""
+    """Wrap a function so that it takes all arguments by position, including keyword-only ones."""
     blocking = blocking_of(function)
     if blocking is not None:
         function, _ = blocking
@@ -151,7 +160,7 @@ def with_keywords(function: Callable[..., Any], method: MethodSpec) -> Callable[
 
 
 def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler:
-    """A handler that runs a function in a thread."""
+    """Return a handler that runs a function in a thread."""
 
     async def handle_in_thread(call: Call) -> Any:
         context = contextvars.copy_context()
@@ -164,9 +173,9 @@ def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler
 
 
 async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> Any:
-    """Run work in a thread. When cancelled, wait for it if it has started, and skip it otherwise.
+    """Run `work` in a thread. On cancellation, wait for it if it has started, and skip it otherwise.
 
-    So a handler counts as running until its thread has finished.
+    As a result, a handler counts as running until its thread has finished.
     """
     given_up = False
 
@@ -188,14 +197,14 @@ async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> 
 
 
 def process_handler(implementation: Any, method: MethodSpec, executors: Executors) -> Handler:
-    """A handler that runs a method in another process, on a copy of the served object.
+    """Return a handler that runs a method in another process, on a copy of the served object.
 
     Raises InterfaceError if the other process cannot import the class.
     """
     cls, codec = type(implementation), codec_of(method)
     if "<locals>" in cls.__qualname__:
         raise InterfaceError(
-            f"{cls.__qualname__}.{method.attribute}: offload='process' needs a class at the top of a module"
+            f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
         )
     where = _Where(executors.add_object(implementation), method.service, method.name)
 
@@ -231,13 +240,13 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
         executors.replace(pool)
         raise RpcError(
             Code.UNAVAILABLE,
-            f"{path}: the process that ran it, or one beside it, has died (killed, out of memory, os._exit, or a "
-            "script without `if __name__ == '__main__':`); the next call gets a new one",
+            f"{path}: a process in the worker pool has died (killed, out of memory, os._exit, or a "
+            "script without `if __name__ == '__main__':`); the next call starts a new pool",
         ) from error
 
 
 class _Where(NamedTuple):
-    """Where another process finds a method. The copy of its object is only sent after a process has asked for it."""
+    """Identifies a method for a pool process. The copy of the object is only sent when the process requests it."""
 
     key: int
     service: str
@@ -246,8 +255,9 @@ class _Where(NamedTuple):
 
 
 class _Outcome(NamedTuple):
-    """The outcome of a call in another process: its encoded result, an encoded error for the caller, or the name, text
-    and traceback of another exception.
+    """The outcome of a call in another process.
+
+    It holds an encoded result, an encoded error for the caller, or the name, text and traceback of another exception.
     """
 
     result: bytes | None = None
@@ -258,7 +268,7 @@ class _Outcome(NamedTuple):
     needs_copy: bool = False
 
     def failure(self) -> Exception:
-        """An exception with the same name and text, whose cause has the traceback of the other process."""
+        """Return an exception with the same name and text, whose cause holds the remote traceback."""
         failure: Exception = type(self.name, (Exception,), {})(self.text)
         failure.__cause__ = _RemoteTraceback(self.trace)
         return failure
@@ -276,7 +286,7 @@ _restored: dict[int, Any] = {}
 
 
 def _run_in_process(where: _Where, data: bytes) -> _Outcome:
-    """Runs in the other process and calls the method there. Never raises an exception."""
+    """Call the method inside a pool process. Never raises an exception."""
     codec: MethodCodec | None = None
     try:
         if where.key not in _restored:

@@ -25,9 +25,9 @@ class PoolProcess(SpawnProcess):
     _line_buffering = False
 
     def start(self) -> None:
-        """Start the process with these signals blocked, since it has no handlers for them yet."""
+        """Start the process with SIGINT and SIGTERM blocked, because it has no handlers for them yet."""
         self._line_buffering = getattr(sys.stdout, "line_buffering", False)
-        resource_tracker.ensure_running()  # if `start` started it, it would unblock them
+        resource_tracker.ensure_running()  # starting it later would unblock the signals
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
             super().start()
@@ -35,7 +35,7 @@ class PoolProcess(SpawnProcess):
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def run(self) -> None:
-        """The main function of the process."""
+        """Install the signal handlers and run the worker."""
         for number in _SIGNALS:
             signal.signal(number, _ignore)  # not SIG_IGN, which child processes would inherit
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
@@ -50,7 +50,7 @@ class PoolProcess(SpawnProcess):
 
 
 class PoolContext(SpawnContext):
-    """The context with which `concurrent.futures.ProcessPoolExecutor` makes these processes."""
+    """The multiprocessing context that makes `ProcessPoolExecutor` use `PoolProcess`."""
 
     Process = PoolProcess
 

@@ -1,6 +1,6 @@
-"""Registers the services of a server while it serves, and removes them before it drains.
+"""Registers a server's services while it is running, and deregisters them before it drains.
 
-So a server gets no calls before it is ready, and clients stop calling it before it ends. `registry` has the registries.
+This way a server receives no calls before it is ready, and clients stop calling it before it exits.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from rpcfw.registry.refusal import RefusedRegistration
 logger = get_logger("rpcfw")
 
 _RETRY_S = 1.0
-"""The pause after a failed attempt to register."""
+"""The delay after a failed registration attempt."""
 _WILDCARDS = ("0.0.0.0", "::", "")
 
 
 @runtime_checkable
 class ListeningServer(Protocol):
-    """What a registration needs of a server."""
+    """The interface that registration requires from a server."""
 
     @property
     def specs(self) -> Sequence[ServiceSpec]:
@@ -38,12 +38,12 @@ class ListeningServer(Protocol):
 
     @property
     def endpoints(self) -> Sequence[Endpoint]:
-        """The endpoints it listens on."""
+        """The endpoints that the server listens on."""
         ...
 
     @property
     def instance(self) -> str:
-        """Identifies this run of the server."""
+        """The instance ID, which changes when the server restarts."""
         ...
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
@@ -52,14 +52,20 @@ class ListeningServer(Protocol):
 
 
 class ServiceRegistration:
-    """Registers all services of a server in one registry. Use it as ``async with``, inside the server's block.
+    """An async context manager that keeps all services of a server registered in one registry.
 
-    Entering does not fail when the registry cannot be reached: the server serves clients that know it, and is
-    registered as soon as the registry is back.
+    Create it with `rpcfw.register`, and enter it after the server. Entering succeeds even if the registry is
+    unreachable. The server then serves clients that already know its address, and registers when the registry is back.
+
+    Example:
+        ```python
+        async with server, rpcfw.register(server, "zeroconf://") as registration:
+            await registration.registered.wait()
+        ```
 
     Attributes:
-        registrations: the registrations of all services and endpoints.
-        registered: set as soon as the registry has all of them.
+        registrations: one registration for each service and endpoint.
+        registered: an event that is set once the registry has accepted all registrations.
     """
 
     def __init__(
@@ -111,14 +117,20 @@ class ServiceRegistration:
         await self.leave()
 
     def refusal(self, endpoint: str | Endpoint) -> str:
-        """Why this kind of registry is read-only; empty if it is not. Can be called before the server serves."""
+        """Return the reason why the registry is read-only, or an empty string if it accepts registrations.
+
+        You can call this before the server starts.
+        """
         given = [*self._endpoints, Endpoint.parse(endpoint)]
         names = [spec.name for spec in self._server.specs] or ["*"]
         refused = self._registry.register(Registration(names[0], given[0]))
         return refused.message if isinstance(refused, RefusedRegistration) else ""
 
     async def leave(self) -> None:
-        """Remove the registrations. May be called again. Draining the server calls it first."""
+        """Remove the registrations.
+
+        The server calls this at the start of a graceful shutdown. It is safe to call it more than once.
+        """
         task = self._task
         if task is None:
             return
@@ -134,7 +146,7 @@ class ServiceRegistration:
             await self._registry.close()
 
     async def _run(self) -> None:
-        """Register everything, wait for `leave`, and remove everything: in one task, as some registries need."""
+        """Register, wait for `leave`, and deregister. Some registries require all of this to run in one task."""
         async with contextlib.AsyncExitStack() as stack:
             for registration in self.registrations:
                 await self._enter(stack, registration)
@@ -143,10 +155,10 @@ class ServiceRegistration:
             await self._leaving.wait()
 
     async def _enter(self, stack: contextlib.AsyncExitStack, registration: Registration) -> None:
-        """Register once, and again after each failure.
+        """Register, and retry until it succeeds.
 
-        A registry retries within its own timeout and then raises, as callers of `Registry.register` want to know. A
-        server has to go on, with any registry that follows the protocol, so the second loop is here.
+        A registry only retries within its own timeout and then raises. A server must keep trying with any registry
+        implementation, so it has its own retry loop.
         """
         is_logged = False
         while True:
@@ -182,7 +194,7 @@ class ServiceRegistration:
         for endpoint in endpoints:
             if endpoint.host in _WILDCARDS and endpoint.scheme in NETWORK_SCHEMES:
                 raise ValueError(
-                    f"{endpoint.address} is no address that a client can connect to: give the server's own with "
+                    f"{endpoint.address} is a wildcard address that clients cannot connect to: set the real one with "
                     f"advertise=, such as {endpoint.scheme}://10.0.0.5:{endpoint.port}"
                 )
         started_at = wall_clock()
@@ -193,7 +205,7 @@ class ServiceRegistration:
         )
 
 
-Membership = ServiceRegistration  # the older name
+Membership = ServiceRegistration  # former name
 
 
 def register(
@@ -204,26 +216,29 @@ def register(
     weight: int | None = None,
     labels: Mapping[str, str] | None = None,
 ) -> ServiceRegistration:
-    """Register all services of a server while the block runs.
+    """Register all services of a server for the duration of an `async with` block.
 
+    A graceful shutdown always removes the registrations first.
+
+    Example:
+        ```python
         async with rpcfw.serve(Shop()) as server, rpcfw.register(server, "zeroconf://"):
             await server.wait_closed()
-
-    Draining the server removes the registrations first, whatever started the drain.
+        ```
 
     Args:
-        server: must be serving when the block is entered.
-        registry: an object, or a URL. A registry that is opened by URL is closed with the block.
-        advertise: the endpoints for clients, if they differ from where the server listens: with 0.0.0.0, behind a proxy
-            or a NAT.
-        weight: its share of calls relative to other servers; by default that of the endpoint, which is usually 100.
-        labels: zone, tag and other labels for routers. They are added to those of the endpoint.
+        server: the server to register. It must be running when the block is entered.
+        registry: a registry object or URL. A registry opened from a URL is closed when the block exits.
+        advertise: the endpoints that clients should connect to. Set this if the server listens on 0.0.0.0 or is behind
+            a proxy or NAT.
+        weight: the server's share of calls relative to other servers. Defaults to the endpoint's weight, usually 100.
+        labels: labels for routers, such as a zone or tag. They are added to the endpoint's labels.
 
     Raises:
-        TypeError: an argument is of another type.
-        ValueError: the URL is not that of a registry, or the weight is below 0. On entering: the server is not serving
-            yet, or it listens on a wildcard address and `advertise` is missing.
-        RpcError: FAILED_PRECONDITION if this kind of registry is read-only.
+        TypeError: an argument has the wrong type.
+        ValueError: the URL is not a registry URL, or the weight is negative. Also raised on entering if the server is
+            not running, or if it listens on a wildcard address and `advertise` is not set.
+        RpcError: FAILED_PRECONDITION if the registry is read-only.
     """
     if not isinstance(server, ListeningServer):
         raise TypeError(

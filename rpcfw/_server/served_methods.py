@@ -1,4 +1,4 @@
-"""Lists the methods of the objects that a server is given: by number, by name, and by their code."""
+"""Indexes the methods of a server by number, by name and by code object."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class ServedMethods:
     """The methods of one server.
 
     Attributes:
-        table: by the numbers that the handshake tells.
-        by_name: by service and name.
-        codes: their names by code, to tell which one blocks the loop.
+        table: the methods by the numbers sent in the handshake.
+        by_name: the methods by path.
+        codes: the method paths by code object, to identify a handler that blocks the loop.
     """
 
     table: MethodTable
@@ -42,9 +42,11 @@ def serve_methods(
     executors: Executors,
     limits: ConnectionLimits,
 ) -> ServedMethods:
-    """Number the methods of all services, and wrap them in the middleware.
+    """Number the methods of all services and wrap them in the middleware.
 
-    Raises InterfaceError when two implementations serve the same name, ValueError for a wrong order of middleware.
+    Raises:
+        InterfaceError: two implementations serve the same name.
+        ValueError: the middleware is in the wrong order.
     """
     entries: list[ServedMethod | None] = [None]
     by_name: dict[str, ServedMethod] = {}
@@ -71,7 +73,7 @@ def serve_methods(
 
 
 def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]:
-    """Each implementation with each of its services. What is the first of one is no further service of another."""
+    """Return (implementation, service) pairs, skipping secondary services that another implementation serves first."""
     firsts = [spec_of(implementation) for implementation in implementations]
     names = {spec.name for spec in firsts}
     return [
@@ -83,23 +85,20 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
 
 
 def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
-    """Refuse an `IdempotencyCache` that would answer callers before anybody asks who they are, or that no client would
-    know of.
-
-    Raises ValueError.
-    """
+    """Raise ValueError if an `IdempotencyCache` comes before authentication or is hidden inside `only_for`."""
     remembers = False
     for wrap in middleware:
         remembers = remembers or isinstance(wrap, IdempotencyCache)
-        for each in getattr(wrap, "scoped", (wrap,)):  # of `only_for`
+        for each in getattr(wrap, "scoped", (wrap,)):  # set by `only_for`
             if each is not wrap and isinstance(each, IdempotencyCache):
                 raise ValueError(
-                    "middleware: only_for(..., IdempotencyCache()) remembers some methods, and clients are told of a "
-                    "whole server whether it does; write IdempotencyCache() itself, which passes calls without a key"
+                    "middleware: only_for(..., IdempotencyCache()) is not supported, because clients assume that the "
+                    "cache covers the whole server; use IdempotencyCache() directly, "
+                    "which ignores calls without a key"
                 )
             if remembers and callable(getattr(each, "admit", None)):
                 name = type(each).__name__
                 raise ValueError(
-                    f"middleware: IdempotencyCache stands before {name} and would tell strangers the results that it "
-                    f"remembers; write [{name}(...), IdempotencyCache()]"
+                    f"middleware: IdempotencyCache must come after {name}, or it would return cached results "
+                    f"to unauthenticated callers; write [{name}(...), IdempotencyCache()]"
                 )

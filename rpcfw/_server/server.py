@@ -1,6 +1,6 @@
-"""The server: implementations, middleware and listeners are wired together, started, and closed.
+"""The server, which combines implementations, middleware and listeners and manages their lifecycle.
 
-How it ends without losing a call is in `drain`, which methods it has in `served_methods`.
+`drain` implements graceful shutdown, and `served_methods` builds the method table.
 """
 
 from __future__ import annotations
@@ -56,37 +56,45 @@ __all__ = ["Limits", "Server", "serve"]
 
 _LAG_INTERVAL_S = 0.5
 _MAX_UNHEALTHY = 64
-"""The number of unhealthy services that a heartbeat names; its reader takes no more."""
+"""The maximum number of unhealthy services listed in a heartbeat. Clients ignore any beyond this."""
 
 
 class Server:
-    """Serves implementations at one or more endpoints. Use it as ``async with``: leaving it drains.
+    """A server that exposes service implementations on one or more endpoints.
+
+    Create one with `rpcfw.serve` and use it with `async with`. Leaving the block shuts the server down gracefully.
+
+    Example:
+        ```python
+        async with rpcfw.serve(Shop(), listen="tcp://127.0.0.1:7000") as server:
+            await server.wait_closed()
+        ```
 
     Args:
-        implementations: instances of decorated classes or of skeletons.
-        listen: endpoints to listen at.
-        middleware: wraps every handler, the first outermost.
-        limits: what is refused, and when.
-        grace_s: how long a drain waits for calls in progress, in seconds.
-        dev: send tracebacks of unexpected errors to the caller.
-        transports: by scheme; by default the standard ones.
-        observers: are told of each call, and of each request that is refused; see `Observer`.
-        lifespan: what is open while the server serves, such as a pool of database connections: an async context
-            manager, or a function that gives one. It is entered before the server listens, and left after the drain.
-        protocols: other ways to the same methods, beside the endpoints; see `ServerProtocol`.
+        implementations: instances of `@rpcfw.service` classes or of generated skeletons.
+        listen: the endpoints to listen on.
+        middleware: wraps every handler. The first item is the outermost.
+        limits: resource limits and connection timeouts. See `Limits`.
+        grace_s: how long a graceful shutdown waits for calls in progress, in seconds.
+        dev: send tracebacks of unexpected errors to callers. Do not enable this in production.
+        transports: the transport for each URL scheme. Defaults to the built-in transports.
+        observers: notified of each call and each rejected request. See `Observer`.
+        lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
+            entered before the server listens and exited after the server has drained.
+        protocols: additional protocols that expose the same methods. See `ServerProtocol`.
 
     Attributes:
-        protocols: as they were given; each knows where it listens.
-        health: of the services; clients are told by heartbeats.
-        instance: names this run of the server.
-        implementations: what it was given to serve.
+        protocols: the additional protocols. Each has its own `endpoints`.
+        health: the health status of the services, which clients receive with heartbeats.
+        instance: a random ID that changes when the server restarts.
+        implementations: the objects being served.
 
     Raises:
-        InterfaceError: an implementation lacks a method, or two serve the same name.
-        TypeError: an argument is of the wrong kind; the message says which, and what to write.
+        InterfaceError: an implementation is missing a method, or two services have the same name.
+        TypeError: an argument has the wrong type.
     """
 
-    def __init__(  # noqa: PLR0913  # what a server is made of, one each
+    def __init__(  # noqa: PLR0913  # independent options
         self,
         *implementations: Any,
         listen: Sequence[str | Endpoint],
@@ -155,22 +163,22 @@ class Server:
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Where the server listens, with the actual ports."""
+        """The endpoints that the server listens on, with their actual port numbers."""
         return (*self._connections.endpoints, *self._datagrams.endpoints)
 
     @property
     def endpoint(self) -> Endpoint:
-        """The first of the endpoints."""
+        """The first endpoint that the server listens on."""
         return self.endpoints[0]
 
     @property
     def running(self) -> int:
-        """Handlers running now."""
+        """The number of handlers currently running."""
         return self._dispatcher.running
 
     @property
     def connections(self) -> int:
-        """Clients connected now."""
+        """The number of open client connections."""
         return len(self._connections)
 
     def reconfigure(
@@ -182,21 +190,23 @@ class Server:
         share_ports: bool = False,
         observers: Sequence[Observer] = (),
     ) -> None:
-        """Override what the server was made with, before it starts; what is not given stays. See `rpcfw run`.
+        """Override settings before the server starts. Omitted settings keep their values.
+
+        `rpcfw run` uses this to apply its command-line options.
 
         Args:
-            listen: endpoints.
-            grace_s: how long a drain waits for calls in progress, in seconds.
+            listen: the endpoints to listen on.
+            grace_s: how long a graceful shutdown waits for calls in progress, in seconds.
             dev: send tracebacks to callers.
-            share_ports: let other processes listen at the same ports.
-            observers: further ones.
+            share_ports: allow other processes to listen on the same ports.
+            observers: observers to add.
 
         Raises:
-            ValueError: it listens already, or cannot listen at one of these endpoints.
+            ValueError: the server is already listening, or has no transport for one of the endpoints.
         """
         if (listen or share_ports) and self.endpoints:
             raise ValueError(
-                f"{self!r} listens already: return it before it is started, or leave out where to listen"
+                f"{self!r} is already listening: return it before it is started, or do not override its endpoints"
             )
         if observers:
             self._observe(observers)
@@ -217,19 +227,23 @@ class Server:
 
     @property
     def listen(self) -> tuple[Endpoint, ...]:
-        """Where the server is to listen once it starts; a port may be 0 here."""
+        """The configured endpoints. Unlike in `endpoints`, a port may be 0."""
         return tuple(self._listen)
 
     @property
     def has_lifespan(self) -> bool:
-        """Whether something is left when the server has ended."""
+        """Whether the server has a lifespan."""
         return self._lifespan is not None
 
     async def start(self) -> Self:
-        """Enter the lifespan, and listen. A server that has been started stays as it is.
+        """Enter the lifespan and start listening. Does nothing if the server has already started.
 
-        Raises OSError or ValueError when an endpoint cannot be had, RuntimeError when the server has ended, and what
-        the lifespan raises. Nothing stays open.
+        Exceptions from the lifespan propagate. If startup fails, everything that was opened is closed again.
+
+        Raises:
+            OSError: an endpoint cannot be bound.
+            ValueError: an endpoint is invalid.
+            RuntimeError: the server has already shut down.
         """
         self._check_not_ended()
         if self._is_started:
@@ -248,21 +262,21 @@ class Server:
             return
         await self._lifespan.enter()
         try:
-            self._check_not_ended()  # meanwhile
-            # handlers find the context variables that were set there
+            self._check_not_ended()  # it may have been closed in the meantime
+            # Handlers inherit the context variables that the lifespan has set.
             await asyncio.get_running_loop().create_task(self._open(), context=self._lifespan.context)
         except BaseException as error:
             try:
                 await self._lifespan.leave(PATIENCE_S)
             except Exception as problem:
                 if problem is not error:
-                    logger.error("the lifespan failed when it was left", exc_info=problem)
+                    logger.error("the lifespan failed during shutdown", exc_info=problem)
             raise
 
     def _check_not_ended(self) -> None:
         if self._drained is not None:
             raise RuntimeError(
-                "this server has been drained or closed, and does not start again: make a new one"
+                "this server has been drained or closed, and cannot be restarted: create a new one"
             )
 
     async def _open(self) -> None:
@@ -293,22 +307,24 @@ class Server:
             self._watchdog.start()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
-        """Have a function called first when the server begins to drain, such as one that leaves a registry.
+        """Register a function to run at the start of a graceful shutdown, for example to leave a registry.
 
-        It is waited for a moment only, and not at all when the server is closed at once.
+        The server waits up to 2 seconds for it, and does not wait if you call `close`.
         """
         self._drain.before.append(leave)
 
     async def drain(self, grace_s: float | None = None) -> None:
-        """Stop without losing a call: listen no more, ask clients to go, let calls end, for at most the grace.
+        """Shut down gracefully: stop listening, ask clients to disconnect, and wait for calls to finish.
 
-        Calls that arrive from clients which have not yet heard are still served. After the grace, handlers still
-        running are cancelled. Cancelling this closes at once. May be called again: all callers wait for the same end.
+        Calls from clients that have not received the notice yet are still served. Handlers that are still running after
+        the grace period are cancelled. Cancelling this call closes the server immediately. If you call it more than
+        once, all calls wait for the same shutdown. Exceptions from the lifespan propagate.
 
-        Raises what the lifespan raises when it is left, or has raised before.
+        Args:
+            grace_s: the grace period in seconds. Defaults to the server's `grace_s`.
         """
         try:
-            await asyncio.shield(self._begin_drain(grace_s))  # the drain goes on if this caller is cancelled
+            await asyncio.shield(self._begin_drain(grace_s))  # shutdown continues if this caller is cancelled
         except asyncio.CancelledError:
             self._drain.cut.set()
             raise
@@ -321,7 +337,10 @@ class Server:
         return self._drained
 
     async def close(self) -> None:
-        """Stop at once, also during a drain: running handlers are cancelled, their callers get UNAVAILABLE."""
+        """Stop the server immediately, even during a graceful shutdown.
+
+        Running handlers are cancelled, and their callers receive UNAVAILABLE.
+        """
         self._drain.cut.set()
         await self.drain(0.0)
 
@@ -374,11 +393,11 @@ class Server:
         finally:
             try:
                 await drain.cut_off()
-            finally:  # also when the loop is torn down meanwhile
+            finally:  # even if the loop is being torn down
                 await self._close_rest(ends_at)
 
     async def _close_rest(self, ends_at: float) -> None:
-        """Close what the server had beside its connections."""
+        """Close the dispatcher, the executors, the monitors and the lifespan."""
         self._dispatcher.close()
         self._executors.close()
         self._lag.stop()
@@ -393,7 +412,7 @@ class Server:
 
 
 @explains_names
-def serve(  # noqa: PLR0913  # what a server is made of, one each
+def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     *implementations: Any,
     listen: str | Endpoint | Sequence[str | Endpoint] = "tcp://127.0.0.1:0",
     middleware: Sequence[Middleware] = (),
@@ -405,30 +424,33 @@ def serve(  # noqa: PLR0913  # what a server is made of, one each
     lifespan: LifespanSource | None = None,
     protocols: Sequence[ServerProtocol] = (),
 ) -> Server:
-    """A server for the given implementations, listening while it is entered.
+    """Create a server for the given implementations. It starts listening when you enter it with `async with`.
 
+    Example:
+        ```python
         async with rpcfw.serve(Shop(), listen="tcp://127.0.0.1:7000") as server:
             await server.wait_closed()
+        ```
 
     Args:
-        implementations: instances of decorated classes or of skeletons; several services may share a server.
-        listen: one endpoint or several; port 0 asks for a free one, told by `server.endpoint`.
-        middleware: wraps every handler, the first outermost.
-        limits: see `Limits`.
-        grace_s: how long leaving the server waits for calls in progress, in seconds.
-        dev: send tracebacks of unexpected errors to callers; never in production.
-        transports: by scheme; by default the standard ones.
-        observers: are told of each call, and of each request that is refused; see `Observer`.
-        lifespan: what is open while the server serves, such as a pool of database connections: an async context
-            manager, or a function that gives one. It is entered before the server listens, and left after the drain.
-        protocols: other ways to the same methods, beside the endpoints; see `ServerProtocol`.
+        implementations: instances of `@rpcfw.service` classes or of generated skeletons.
+        listen: one or more endpoints. Port 0 selects a free port, which you can read from `server.endpoint`.
+        middleware: wraps every handler. The first item is the outermost.
+        limits: resource limits and connection timeouts. See `Limits`.
+        grace_s: how long a graceful shutdown waits for calls in progress, in seconds.
+        dev: send tracebacks of unexpected errors to callers. Do not enable this in production.
+        transports: the transport for each URL scheme. Defaults to the built-in transports.
+        observers: notified of each call and each rejected request. See `Observer`.
+        lifespan: an async context manager, or a function that returns one, for resources such as a database pool. It is
+            entered before the server listens and exited after the server has drained.
+        protocols: additional protocols that expose the same methods. See `ServerProtocol`.
 
     Raises:
-        InterfaceError: an implementation lacks a method, or two serve the same name.
-        OSError: on entering, when an endpoint cannot be listened at.
+        InterfaceError: an implementation is missing a method, or two services have the same name.
+        OSError: an endpoint cannot be bound. This is raised when you enter the server.
     """
     if isinstance(listen, int):
-        raise TypeError(f'listen={listen} is no endpoint: write listen="tcp://127.0.0.1:{listen}"')
+        raise TypeError(f'listen={listen} is not an endpoint: write listen="tcp://127.0.0.1:{listen}"')
     endpoints = [listen] if isinstance(listen, str | Endpoint) else listen
     return Server(
         *implementations,

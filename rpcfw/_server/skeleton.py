@@ -1,6 +1,6 @@
-"""Turns an object into handlers: each calls the method of its name with the arguments of a call.
+"""Builds a handler for each method of a service implementation.
 
-Methods are found and checked here. How one runs in a thread or in another process is in `offload`.
+This module looks up and validates the methods. `offload` runs them in threads or other processes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from rpcfw.errors import InterfaceError
 
 
 class Skeleton(abc.ABC):
-    """Base of generated skeletons: subclass one, write its methods, and serve an instance."""
+    """The base class of generated skeletons.
+
+    Subclass a generated skeleton, implement its methods, and pass an instance to `rpcfw.serve`.
+    """
 
     service: ClassVar[ServiceSpec]
     __rpcfw_service__: ClassVar[ServiceSpec]
@@ -31,15 +34,15 @@ class Skeleton(abc.ABC):
 
 
 def handlers_of(implementation: Any, spec: ServiceSpec, executors: Executors) -> Mapping[MethodSpec, Handler]:
-    """A handler for each method of a service.
+    """Return a handler for each method of a service.
 
     Args:
-        implementation: an instance of a decorated class, of a skeleton, or of a class that fulfils the interface.
-        spec: the service, which is one of the implementation's.
-        executors: for blocking code, asked at the first call that needs one.
+        implementation: an instance of a decorated class, a skeleton, or a class that implements the interface.
+        spec: one of the implementation's services.
+        executors: provides the pools for blocking code on first use.
 
     Raises:
-        InterfaceError: a method is missing or takes other arguments, or a class was given.
+        InterfaceError: a method is missing or has the wrong signature, or `implementation` is a class.
     """
     if isinstance(implementation, type):
         raise InterfaceError(
@@ -56,8 +59,8 @@ def _handler(implementation: Any, method: MethodSpec, executors: Executors) -> H
     name = type(implementation).__qualname__
     function = getattr(implementation, method.attribute, None)
     if not callable(function):
-        raise InterfaceError(f"{name} lacks the method {method.attribute!r} of {method.service}; write it")
-    _refuse_if_unwritten(implementation, function, method)
+        raise InterfaceError(f"{name} does not implement the method {method.attribute!r} of {method.service}")
+    _check_implemented(implementation, function, method)
     problem = misfit(function, method)
     if problem:
         raise InterfaceError(f"{name}.{method.attribute}{problem}")
@@ -87,25 +90,25 @@ def _stream_handler(call_it: Callable[..., Any]) -> Handler:
     return handle_stream
 
 
-def _refuse_if_unwritten(implementation: Any, function: Callable[..., Any], method: MethodSpec) -> None:
-    """Refuse a method that is only inherited from the interface, unless it has a body there."""
+def _check_implemented(implementation: Any, function: Callable[..., Any], method: MethodSpec) -> None:
+    """Raise InterfaceError if a method is inherited from the interface and has no body there."""
     written = getattr(function, "__func__", function)
     for cls in type(implementation).__mro__:
         if cls.__dict__.get(method.attribute) is written:
             break
     else:
-        return  # given to the instance, or by a descriptor
+        return  # set on the instance or provided by a descriptor
     abstract = getattr(written, "__isabstractmethod__", False)
     if abstract or (getattr(cls, "_is_protocol", False) and _does_nothing(written)):
         name = type(implementation).__qualname__
         raise InterfaceError(
-            f"{name} lacks the method {method.attribute!r} of {method.service}: it inherits that of "
-            f"{cls.__qualname__}, which has no body; write it in {name}"
+            f"{name} does not implement the method {method.attribute!r} of {method.service}: the one in "
+            f"{cls.__qualname__} has no body; override it in {name}"
         )
 
 
 def _does_nothing(function: Any) -> bool:
-    """Whether a body is `...`, `pass` or a docstring: it compiles to what such a body compiles to, as nothing else."""
+    """Return whether a function's body is only `...`, `pass` or a docstring, by comparing bytecode."""
     function = inspect.unwrap(function)
     if not isinstance(function, FunctionType):
         return False
@@ -115,7 +118,7 @@ def _does_nothing(function: Any) -> bool:
 
 
 def _steps(function: Callable[..., Any]) -> list[tuple[str, Any]]:
-    # by value, since a docstring changes the numbers of the constants
+    # Compare by value, because a docstring shifts the indexes of the constants.
     return [(step.opname, step.argval) for step in dis.get_instructions(function)]
 
 

@@ -18,7 +18,7 @@ from rpcfw._core.text.logs import get_logger
 
 logger = get_logger("rpcfw")
 
-_LOOKS_PER_THRESHOLD = 4
+_CHECKS_PER_THRESHOLD = 4
 
 
 class Watchdog:
@@ -60,16 +60,16 @@ class Watchdog:
 
     def _turn(self) -> None:
         self._turns += 1
-        self._timer = self._loop.call_later(self.threshold_s / _LOOKS_PER_THRESHOLD, self._turn)
+        self._timer = self._loop.call_later(self.threshold_s / _CHECKS_PER_THRESHOLD, self._turn)
 
     def _watch(self, watched: int) -> None:
         seen, stuck = -1, 0
-        while not self._stopped.wait(self.threshold_s / _LOOKS_PER_THRESHOLD):
+        while not self._stopped.wait(self.threshold_s / _CHECKS_PER_THRESHOLD):
             if self._turns != seen:
                 seen, stuck = self._turns, 0
                 continue
             stuck += 1
-            if stuck == _LOOKS_PER_THRESHOLD:
+            if stuck == _CHECKS_PER_THRESHOLD:
                 self._report(sys._current_frames().get(watched))
 
     def _report(self, frame: FrameType | None) -> None:

@@ -49,7 +49,7 @@ def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others
     with contextlib.ExitStack() as open_links:
         for _ in range(60):
             open_links.enter_context(socket.create_connection((endpoint.host, endpoint.port)))
-        with pytest.raises(RpcError, match="hardly any of its 40 file descriptors left"):
+        with pytest.raises(RpcError, match="almost none of its 40 file descriptors left"):
             hello()
     greeting = ""
     while not greeting:  # as soon as the server has noticed that they are gone

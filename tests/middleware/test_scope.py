@@ -105,5 +105,5 @@ def test_keys_for_one_interface_must_stand_before_the_retries_too() -> None:
 
 
 def test_a_server_remembers_calls_of_all_methods_or_none() -> None:
-    with pytest.raises(ValueError, match=r"whole server whether it does; write IdempotencyCache\(\) itself"):
+    with pytest.raises(ValueError, match=r"covers the whole server; use IdempotencyCache\(\) directly"):
         rpcfw.serve(Shop(), middleware=[only_for(Orders, IdempotencyCache())])

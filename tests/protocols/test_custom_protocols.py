@@ -146,7 +146,7 @@ async def test_what_does_not_fit_or_is_over_a_limit_is_refused() -> None:
         ("shop.Orders/get", {"metadata": {"x": "y" * 100}}, "RESOURCE_EXHAUSTED: metadata of 105 bytes"),
         ("shop.Orders/get", {"metadata": {"User": "ada"}}, "INVALID_ARGUMENT: metadata name 'User' must be"),
         ("shop.Orders/wait", {}, ""),
-        ("shop.Orders/get", {"with": {"number": 7}}, "RESOURCE_EXHAUSTED: 1 handlers run on this server"),
+        ("shop.Orders/get", {"with": {"number": 7}}, "RESOURCE_EXHAUSTED: 1 handlers are running"),
     ]
     async with server, Peer(protocol) as peer:
         for path, options, error in requests:

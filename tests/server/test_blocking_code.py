@@ -63,7 +63,9 @@ async def test_code_that_computes_is_served_in_another_process() -> None:
 def test_an_async_def_is_refused_as_blocking_code(decorate: Any) -> None:
     async def read(self: Any) -> None: ...
 
-    with pytest.raises(rpcfw.InterfaceError, match=r"stands above .*read, an `async def`.*; write `def`, or"):
+    with pytest.raises(
+        rpcfw.InterfaceError, match=r"cannot decorate .*read: an `async def`.*; write `def`, or"
+    ):
         decorate(read)
 
 

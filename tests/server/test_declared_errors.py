@@ -74,6 +74,6 @@ async def test_the_log_says_how_to_declare_an_error_that_was_meant_for_the_calle
         assert caught.value.code is Code.UNKNOWN
         (record,) = caplog.records
         assert record.getMessage().endswith(
-            "failed: Lost: where='at sea'; to have it arrive as itself, list it in the interface: "
+            "failed: Lost: where='at sea'; to send it to the caller, declare it in the interface: "
             "@rpcfw.method(raises=[Lost])"
         )

@@ -68,8 +68,8 @@ async def refusal(implementation: Any) -> str:
 async def test_a_method_left_to_its_interface_is_refused_by_name(attribute: str, owner: str) -> None:
     half = type("Half", (Orders,), {name: vars(Whole)[name] for name in METHODS if name != attribute})
     assert await refusal(half()) == (
-        f"Half lacks the method {attribute!r} of tests.Orders: it inherits that of {owner}, which has no body; "
-        "write it in Half"
+        f"Half does not implement the method {attribute!r} of tests.Orders: the one in {owner} has no body; "
+        "override it in Half"
     )
 
 
@@ -102,7 +102,7 @@ class Abstract:
 
 async def test_an_abstract_method_is_refused_where_python_does_not_refuse_it() -> None:
     lax: Any = type("Lax", (Abstract,), {})  # Abstract is no ABC, so Python makes an instance
-    assert "lacks the method 'get' of tests.Abstract" in await refusal(lax())
+    assert "does not implement the method 'get' of tests.Abstract" in await refusal(lax())
 
 
 async def test_a_method_given_to_the_instance_counts() -> None:

@@ -158,7 +158,7 @@ async def test_a_lifespan_that_hangs_is_cancelled(virtual_clock: Any) -> None:
         yield
         await asyncio.Event().wait()
 
-    with pytest.raises(TimeoutError, match=r"hanging was not left within 3 s"):
+    with pytest.raises(TimeoutError, match=r"hanging did not exit within 3 s"):
         async with rpcfw.serve(lifespan=hanging, listen="mem://hanging") as server:
             await server.close()
 
@@ -174,8 +174,8 @@ async def generator() -> AsyncIterator[None]:
 @pytest.mark.parametrize(
     ("source", "fix"),
     [
-        (coroutine, "put @contextlib.asynccontextmanager over it"),
-        (generator, "put @contextlib.asynccontextmanager over it"),
+        (coroutine, "must be decorated with @contextlib.asynccontextmanager"),
+        (generator, "must be decorated with @contextlib.asynccontextmanager"),
         (5, "lifespan=5 cannot be entered"),
         (lambda: 5, "gave 5, which cannot be entered"),
     ],
@@ -194,7 +194,8 @@ async def test_a_context_manager_that_works_once_is_named_when_a_second_server_h
     opened = database()
     async with rpcfw.serve(Shop(), lifespan=opened):
         with pytest.raises(
-            RuntimeError, match=r"database\(\) was entered before.* the function: lifespan=database"
+            RuntimeError,
+            match=r"database\(\) can only be entered once.* the function instead: lifespan=database",
         ):
             await rpcfw.serve(Shop(), lifespan=opened).start()
 
@@ -204,7 +205,7 @@ async def test_a_server_that_has_ended_does_not_start_again() -> None:
     server = rpcfw.serve(shop, lifespan=shop)
     async with server:
         pass
-    with pytest.raises(RuntimeError, match=r"has been drained or closed, .* make a new one"):
+    with pytest.raises(RuntimeError, match=r"has been drained or closed, .* create a new one"):
         await server.start()
     assert shop.events == ["open", "closed"]
 

@@ -80,7 +80,7 @@ async def test_a_process_that_dies_fails_its_call_and_the_next_call_gets_a_new_o
     pid = await stub.pid()
     error = await failure(stub.die())
     assert (error.code, error.executed) == (Code.UNAVAILABLE, True)
-    assert "tests.Computing/die: the process that ran it" in error.message
+    assert "tests.Computing/die: a process in the worker pool has died" in error.message
     assert await stub.pid() not in (pid, os.getpid())
 
 

@@ -38,5 +38,5 @@ async def test_what_is_given_is_overridden_and_the_rest_stays() -> None:
         with pytest.raises(rpcfw.RpcError) as caught:
             await client.stub(Divider).divide(0)
         assert "return 1 / number" in (caught.value.remote_traceback or "")
-        with pytest.raises(ValueError, match="listens already"):
+        with pytest.raises(ValueError, match="is already listening"):
             server.reconfigure(listen=["tcp://127.0.0.1:0"])

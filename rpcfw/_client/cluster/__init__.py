@@ -1,1 +1,1 @@
-"""Several nodes as one handler: found by a registry, watched by heartbeats, and one of them picked for each call."""
+"""Calls to multiple nodes: service discovery, heartbeats and load balancing."""

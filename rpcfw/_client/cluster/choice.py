@@ -1,7 +1,7 @@
-"""Chooses a node under constraints: routers, breakers, what was tried before, and the balancer, in this order.
+"""Node selection: applies routers, circuit breakers, earlier attempts and the balancer, in that order.
 
-This is for calls that are retried, routed or explained, and for times when a breaker is not closed. Where a call has a
-route, it notes each decision there. Which nodes there are to choose from is decided in `known_nodes`.
+This path handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call has a
+`CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 class Choice:
-    """Narrows the nodes of one service to the one that takes a call."""
+    """Selects one node of a service for a call."""
 
     __slots__ = ("_balancer", "_options", "_service")
 
@@ -27,7 +27,7 @@ class Choice:
         self._balancer = balancer
 
     def narrow(self, nodes: Sequence[Node], call: Call, now: float) -> Node:
-        """Choose one of these nodes for a call. Raises RpcError UNAVAILABLE where routers or breakers leave none."""
+        """Select one of `nodes` for a call. Raises RpcError UNAVAILABLE if routers or breakers exclude all of them."""
         route = call.route
         note = route.note if route is not None else None
         for router in self._options.routers:
@@ -37,8 +37,8 @@ class Choice:
                 note(now, "router", f"{type(router).__name__} leaves {len(routed)} of {len(nodes)}: {left}")
             if not routed:
                 raise unavailable(
-                    f"{type(router).__name__} lets none of the {len(nodes)} nodes of {self._service} take "
-                    f"{call.method.path}; see its rule, and the labels and versions in the registry",
+                    f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} for "
+                    f"{call.method.path}; check its rule and the labels and versions in the registry",
                     {},
                 )
             nodes = routed
@@ -79,14 +79,14 @@ class Choice:
         ]
         wait_s = max(0.0, min(times, default=now) - now)
         return unavailable(
-            f"the breakers of all {len(nodes)} nodes of {self._service} are open, as calls failed there lately; "
-            f"the first lets calls through again in {wait_s:.1f} s",
+            f"the breakers of all {len(nodes)} nodes of {self._service} are open after recent failures; "
+            f"the first allows calls again in {wait_s:.1f} s",
             {"retry_after_s": wait_s},
         )
 
 
 def unavailable(message: str, details: dict[str, Any]) -> RpcError:
-    """The error of a call for which there is no node."""
+    """Return the error for a call that has no available node."""
     error = RpcError(Code.UNAVAILABLE, message, details, origin=Origin.LOCAL, executed=False)
     error.names_nodes = True
     return error

@@ -1,7 +1,6 @@
-"""The handler of a client with several nodes: one pool for each service, one peer for each endpoint, and one registry.
+"""The handler of a multi-node client. It owns one pool per service and one peer per endpoint, and watches the registry.
 
-Here these are wired and closed. Who may take a call is decided in `pool`, who can be reached in `peer`. After Finagle,
-where a balancer is itself a service.
+`pool` selects nodes for calls, and `peer` tracks reachability. As in Finagle, the balancer is itself a service.
 """
 
 from __future__ import annotations
@@ -38,21 +37,21 @@ from rpcfw.transport import Transport
 logger = get_logger("rpcfw.cluster")
 
 _WATCH_AGAIN_S = 1.0
-"""After this time a registry is watched again whose watch has raised an exception."""
+"""The delay before restarting a registry watch that raised an exception."""
 _ASK_REGISTRY_S = 1.0
 MAX_COUNTS = 10_000
-"""The number of pairs of an event and an endpoint that are counted; further endpoints are not."""
+"""The maximum number of (event kind, endpoint) pairs to count. Further pairs are ignored."""
 
 
 class Cluster(RetryableHandler):
-    """Several nodes as one handler. Nothing is opened before the first call.
+    """A handler that distributes calls over several nodes. No connection is opened until the first call.
 
     Args:
-        source: a registry, or endpoints that all serve every service.
-        balancer: picks a node for each call.
-        options: how nodes are watched and chosen.
-        shared: what all connections share. Some of its options are made stricter for a cluster.
-        transports: by scheme; a node of any other scheme is passed over.
+        source: a registry, or endpoints that each provide every service.
+        balancer: selects a node for each call.
+        options: settings for monitoring and selecting nodes.
+        shared: state shared by all connections. The cluster tightens some of its options.
+        transports: the transport for each scheme. Nodes with other schemes are ignored.
     """
 
     def __init__(
@@ -87,7 +86,7 @@ class Cluster(RetryableHandler):
         self._silence = SilenceWatch(self._look)
         self._watching: dict[str, asyncio.Task[None]] = {}
         self._leaving: set[asyncio.Task[None]] = set()
-        self._passed_over: set[str] = set()
+        self._ignored_addresses: set[str] = set()
         self._checking: asyncio.Task[None] | None = None
         self._problem = ""
         self._closed = False
@@ -98,10 +97,10 @@ class Cluster(RetryableHandler):
             return ", ".join(endpoint.address for endpoint in self._source)
         return repr(self._source)
 
-    attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # it takes any cluster
+    attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # accepts any cluster
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that has no fast path: it has a route or streams, or has to wait."""
+        """Make a call that cannot use the fast path because it has a route, streams, or must wait for a node."""
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         named = route.pinned if route is not None and route.redirects else None
@@ -110,14 +109,14 @@ class Cluster(RetryableHandler):
         return pool.call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Make a call again that was taken from a node which has stalled, or was never sent."""
+        """Resend a call that was never sent or was withdrawn from a stalled node."""
         if isinstance(error, Abandoned):
             call = moved(call, error, asyncio.get_running_loop().time())
         return self.call_with_routing(call, recover)
 
     @property
     def peers(self) -> tuple[Peer, ...]:
-        """All endpoints."""
+        """The peers, one per endpoint."""
         return tuple(self._peers.values())
 
     @property
@@ -126,12 +125,12 @@ class Cluster(RetryableHandler):
         return tuple(node for pool in self._pools.values() for node in pool.nodes.values())
 
     def watch(self, service: str) -> None:
-        """Find and connect to the nodes of a service now, and not only when it is first called."""
+        """Start discovering and connecting to the nodes of a service before its first call."""
         if service not in self._pools:
             self._open(service)
 
     async def ready(self, service: str, count: int) -> None:
-        """Wait until `count` nodes of a service take calls."""
+        """Wait until `count` nodes of a service accept calls."""
         self.watch(service)
         await self._pools[service].ready(count)
 
@@ -156,15 +155,15 @@ class Cluster(RetryableHandler):
         if self._redirect_targets is not None:
             await self._redirect_targets.close()
 
-    # --------------------------------------------------------------------------------------- what pools need
+    # Methods used by pools
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """The peer at an endpoint, with its uses counted up; None where this client has no transport for it."""
-        if not self._speaks(endpoint):
-            if endpoint.address not in self._passed_over and len(self._passed_over) < 1000:
-                self._passed_over.add(endpoint.address)
+        """Return the peer for an endpoint and increment its use count. Returns None if no transport supports it."""
+        if not self._supports(endpoint):
+            if endpoint.address not in self._ignored_addresses and len(self._ignored_addresses) < 1000:
+                self._ignored_addresses.add(endpoint.address)
                 known = ", ".join(f"{scheme}://" for scheme in sorted(self._peer_resources.transports))
-                logger.warning("%s is passed over: this client has %s only", endpoint.address, known)
+                logger.warning("ignoring %s: this client only supports %s", endpoint.address, known)
             return None
         peer = self._peers.get(endpoint.address)
         if peer is None:
@@ -174,15 +173,15 @@ class Cluster(RetryableHandler):
         peer.uses += 1
         return peer
 
-    def _speaks(self, endpoint: Endpoint) -> bool:
+    def _supports(self, endpoint: Endpoint) -> bool:
         transports = self._peer_resources.transports
         if endpoint.scheme in transports or isinstance(self._source, Sequence):
             return True
-        # datagrams are neither encrypted nor signed, so a registry cannot send a client there that has only `tls`
+        # Datagrams are neither encrypted nor signed, so a registry must not direct a TLS-only client to them.
         return has_transport(endpoint, transports) and "tcp" in transports
 
     def release(self, peer: Peer) -> None:
-        """Count its uses down. After the last one it closes, once its calls in progress have ended."""
+        """Decrement a peer's use count. At zero, the peer closes after its calls have finished."""
         peer.uses -= 1
         if peer.uses == 0 and not self._closed:
             self._peers.pop(peer.address, None)
@@ -191,25 +190,27 @@ class Cluster(RetryableHandler):
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)
 
-    def tell(self, event: ClusterEvent) -> None:
-        """Count it, and tell the listener. An error of the listener is logged, as no caller could handle it."""
+    def emit(self, event: ClusterEvent) -> None:
+        """Count an event and pass it to the listener. Exceptions from the listener are logged."""
         key = (event.kind, event.endpoint)
         if key in self.counts or len(self.counts) < MAX_COUNTS:
             self.counts[key] += 1
         try:
             self.options.on_event(event)
         except Exception:
-            logger.exception("the listener of cluster events raised an error for: %s", event)
+            logger.exception("the cluster event listener raised an exception for: %s", event)
 
     def problem(self) -> str:
-        """Why the registry cannot be reached; empty when it can."""
+        """Return the reason why the registry is unreachable, or an empty string."""
         return "" if isinstance(self._source, Sequence) else self._source.problem
 
-    # ----------------------------------------------------------------------------------------------- watching
+    # Registry and peer monitoring
 
     def _open(self, service: str) -> Pool:
         if self._closed:
-            raise RpcError(Code.FAILED_PRECONDITION, "this client is closed; make a new one", executed=False)
+            raise RpcError(
+                Code.FAILED_PRECONDITION, "this client is closed; create a new one", executed=False
+            )
         pool = self._pools[service] = Pool(service, self)
         if isinstance(self._source, Sequence):
             pool.update(Registration(service, endpoint, version="") for endpoint in self._source)
@@ -229,18 +230,18 @@ class Cluster(RetryableHandler):
             try:
                 async with contextlib.aclosing(registry.watch(pool.service)) as snapshots:
                     async for snapshot in snapshots:
-                        self._tell_of_registry(registry)
+                        self._report_registry_state(registry)
                         pool.update(sorted(snapshot, key=_order))
-                logger.warning("the registry ended its watch of %s; what is known stays", pool.service)
+                logger.warning("the registry ended its watch of %s; keeping the known nodes", pool.service)
                 return
             except Exception:
-                logger.exception("the watch of %s failed; it begins again", pool.service)
+                logger.exception("the watch of %s failed; restarting it", pool.service)
                 await asyncio.sleep(_WATCH_AGAIN_S)
 
     async def _check_registry(self, registry: Registry) -> None:
         """Poll the registry's problem, which its watches do not report, and request new lists for outdated pools."""
         while True:
-            self._tell_of_registry(registry)
+            self._report_registry_state(registry)
             if self._resolver is not None:
                 for pool in self._pools.values():
                     if pool.may_be_outdated():
@@ -256,14 +257,14 @@ class Cluster(RetryableHandler):
             self._resolver = None
             logger.exception("resolve_now(%r) of the registry failed and will not be called again", service)
 
-    def _tell_of_registry(self, registry: Registry) -> None:
+    def _report_registry_state(self, registry: Registry) -> None:
         if registry.problem != self._problem:
             self._problem = registry.problem
             now = asyncio.get_running_loop().time()
-            self.tell(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "it can be reached"))
+            self.emit(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "reachable again"))
 
     def _look(self, now: float, late_s: float) -> None:
-        """Find peers that have stalled or recovered. For `late_s` seconds this process itself did not run."""
+        """Detect peers that have stalled or recovered. `late_s` is how long this process was just paused."""
         if late_s > LOOK_S:
             for node in self.nodes:
                 node.paused(now)
@@ -271,17 +272,17 @@ class Cluster(RetryableHandler):
             was_stalled = peer.stalled
             peer.look(now, late_s)
             if peer.stalled != was_stalled:
-                why = "it answers again" if was_stalled else "it does not answer, so calls avoid it"
+                why = "responding again" if was_stalled else "not responding; routing calls to other nodes"
                 self._peer_changed(peer, ClusterEvent(now, EventKind.STALLED, peer.address, "", why))
             elif was_stalled:
-                # further calls may have reached it, which were being sent or waited for their turn
+                # Calls that were being sent or were queued may have reached the peer since the last check.
                 self._peer_changed(peer, None)
 
     def _peer_changed(self, peer: Peer, event: ClusterEvent | None) -> None:
-        """The state of a peer has changed, with an event for the listener or without."""
+        """Update the pools after a peer changed state, and report `event` if there is one."""
         if event is not None:
-            self.tell(event)
-        # it was released, and there may be a new peer at its endpoint
+            self.emit(event)
+        # The peer was released, and a new one may have replaced it at the same endpoint.
         if self._peers.get(peer.address) is not peer:
             return
         kind = event.kind if event is not None else None
@@ -295,5 +296,5 @@ class Cluster(RetryableHandler):
 
 
 def _order(known: Registration) -> tuple[str, ...]:
-    """A fixed order: where an address is registered more than once, always the same registration wins."""
+    """Return a sort key, so that the same registration always wins if an address is registered twice."""
     return known.key, str(known.endpoint), known.version, known.instance

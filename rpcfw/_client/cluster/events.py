@@ -1,4 +1,4 @@
-"""What happens to the nodes of a client, as values: for logs, metrics and live tables."""
+"""Events about a client's nodes, for logs, metrics and dashboards."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ logger = get_logger("rpcfw.cluster")
 
 
 class EventKind(enum.Enum):
-    """What happened."""
+    """The type of a `ClusterEvent`."""
 
     ADDED = "added"
-    """The registry lists a node that was not known."""
+    """The registry lists a new node."""
     REMOVED = "removed"
-    """A node is used no more: the registry lists it no longer, or lists it elsewhere."""
+    """A node was removed because the registry no longer lists it at this address."""
     UP = "up"
-    """A node is connected and takes calls."""
+    """A node is connected and accepts calls."""
     DOWN = "down"
-    """A node was lost, cannot be reached, or missed its heartbeats."""
+    """A node lost its connection, is unreachable, or missed its heartbeats."""
     STALLED = "stalled"
-    """A node does not answer, though it is connected: calls avoid it. Or it answers again."""
+    """A connected node stopped responding and is avoided, or it started responding again."""
     DRAINING = "draining"
-    """A server says that it is shutting down; it gets no new calls."""
+    """A server announced that it is shutting down. It receives no new calls."""
     RESTARTED = "restarted"
-    """Another run of the server is at the endpoint; what was known of the last one is forgotten."""
+    """The server at an endpoint has restarted. Its statistics are reset."""
     HEALTH = "health"
-    """A server says which of its services are unhealthy, or that all are healthy again."""
+    """A server reported unhealthy services, or that all of its services are healthy again."""
     EJECTED = "ejected"
-    """Too many calls of a node fail or are slow, so it gets none for a while."""
+    """A node was temporarily ejected because too many of its calls failed or were slow."""
     RETURNED = "returned"
-    """An ejected node gets calls again."""
+    """An ejected node receives calls again."""
     BREAKER = "breaker"
     """A circuit breaker opened, half-opened or closed."""
     PANIC = "panic"
-    """Too many nodes are ejected, so that ejected ones get calls too; or this is over."""
+    """Panic mode started or ended. In panic mode, so many nodes are ejected that they receive calls anyway."""
     REGISTRY = "registry"
-    """The registry cannot be reached, or can again."""
+    """The registry became unreachable, or reachable again."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClusterEvent:
-    """One thing that happened.
+    """A change in the state of a client's nodes or registry.
 
     Attributes:
-        at: seconds of the loop's clock.
-        kind: what sort of thing.
-        endpoint: the node's address; empty where no single node is meant.
-        service: the service it is about; empty where it is about all of them.
-        reason: why, in words.
+        at: the time of the event on the event loop's clock, in seconds.
+        kind: the type of event.
+        endpoint: the node's address, or an empty string if the event is not about a single node.
+        service: the service name, or an empty string if the event applies to all services.
+        reason: a human-readable explanation.
     """
 
     at: float
@@ -66,14 +66,14 @@ class ClusterEvent:
         return f"{about} {self.kind.value}: {self.reason}" if self.reason else f"{about} {self.kind.value}"
 
 
-Event = ClusterEvent  # the older name
+Event = ClusterEvent  # former name
 
 EventListener = Callable[[ClusterEvent], None]
-"""Is told of each event, on the loop; must not block, and must not raise."""
+"""A callback for cluster events. It runs on the event loop and must not block or raise."""
 
 _QUIET = (EventKind.ADDED, EventKind.UP, EventKind.RESTARTED, EventKind.RETURNED)
 
 
 def log_event(event: ClusterEvent) -> None:
-    """The default listener: a line in the log ``rpcfw.cluster``."""
+    """Log an event to the `rpcfw.cluster` logger. This is the default listener."""
     logger.log(logging.DEBUG if event.kind in _QUIET else logging.INFO, "%s", event)

@@ -1,7 +1,7 @@
-"""How a plain call gets to one of several nodes while it needs no routing, and what its end means for the node.
+"""The fast path for unary calls that need no routing: pick a node, make the call and record the outcome.
 
-Each such call runs this one coroutine. What breakers and statistics do with a call that succeeds is written out here,
-as each function around it would cost the call more than what is done in it.
+Each call runs a single coroutine. Breaker and statistics updates for successful calls are inlined, because an extra
+function call would cost more than the update itself.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from rpcfw._protocols.native.client.attempts import Repeater, next_attempt
 from rpcfw.errors import Code
 
 FastPath = tuple[Sequence[Node], Callable[[Sequence[Any], Call], Any] | None]
-"""The nodes that may take any call now, and the balancer's choice among them; None where there is only one."""
+"""The nodes that currently accept any call, and the balancer's pick function (None for a single node)."""
 _UNARY = CallKind.UNARY
 
 
 class Nodes(Repeater, Protocol):
-    """The nodes of a client.
+    """The part of a cluster that the fast path uses.
 
     Attributes:
-        fast_paths: by service, as long as its calls need no routing.
+        fast_paths: the fast path of each service whose calls currently need no routing.
     """
 
     fast_paths: dict[str, FastPath]
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that has no fast path: it has a route or streams, or has to wait."""
+        """Make a call that cannot use the fast path because it has a route, streams, or must wait for a node."""
         ...
 
 
 async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) -> Any:
-    """Make a call at one of the nodes of its service; what `recover` makes of a failure is the outcome.
+    """Make a call on one node of its service. If the call fails, `recover` decides the outcome.
 
-    The node is chosen when the call begins, which may be long after it was made.
+    The node is selected when the coroutine starts, which may be long after it was created.
     """
     method = call.method
     fast_path = self.fast_paths.get(method.service)
@@ -79,7 +79,7 @@ async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) 
     except BaseException as error:
         if future is not None and isinstance(error, asyncio.CancelledError):
             connection.give_up(stream, Code.CANCELLED)  # pyright: ignore[reportPossiblyUnboundVariable]  # set with `future`
-        future = None  # it has the error, whose traceback has this frame: a reference cycle
+        future = None  # break the cycle: future -> error -> traceback -> this frame
         if ticket:
             passed = ((circuit, ticket),)
         if passed is not None:

@@ -1,8 +1,7 @@
-"""Takes calls back from a node that has stalled, so that another node answers them.
+"""Failover from stalled nodes: withdraws their calls so that another node can handle them.
 
-Only calls that may run twice are taken back, and only within a budget. The others wait for their answer, or for the end
-of their connection. So do all calls where nodes stall repeatedly: that is what an overload looks like, and more calls
-would make it worse.
+Only idempotent calls are withdrawn, and only within a budget. Other calls wait for their reply or for the connection to
+close. If nodes stall repeatedly, all calls wait: this indicates overload, which more calls would make worse.
 """
 
 from __future__ import annotations
@@ -20,19 +19,19 @@ from rpcfw.limiter import RetryBudget
 
 
 class Handover:
-    """Takes calls of one service back from stalled nodes. Each call once, as the next node may only be slow."""
+    """Withdraws a service's calls from stalled nodes. A call moves only once, since the next node may just be slow."""
 
     __slots__ = ("_answered", "_budget", "_service")
 
     def __init__(self, service: str) -> None:
         self._service = service
         self._budget = RetryBudget()
-        self._answered = 0  # calls that the budget knows of
+        self._answered = 0  # calls already deposited in the budget
 
     def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Fail the attempts at these nodes with `Abandoned`; with `Unsent` where they were waiting for their turn.
+        """Fail the attempts on the `stalled` nodes with `Abandoned`, or with `Unsent` if they were still queued.
 
-        `nodes` are all nodes of the service.
+        `nodes` contains all nodes of the service.
         """
         answered = sum(node.statistics.successes for node in nodes)
         self._budget.deposit(now, max(0, answered - self._answered))
@@ -52,7 +51,7 @@ class Handover:
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:
-    """The same call for the next node, with a note in its route."""
+    """Return the call to send to the next node, with the move recorded in its route."""
     route = call.route
     if route is None:
         route = CallRoute()
@@ -60,7 +59,7 @@ def moved(call: Call, error: Abandoned, now: float) -> Call:
     route.moved = True
     if error.endpoint not in route.tried:
         route.tried.append(error.endpoint)
-    route.note(now, "cluster", f"{error.endpoint} does not answer: another node takes the call")
+    route.note(now, "cluster", f"{error.endpoint} is not responding: moving the call to another node")
     return call
 
 
@@ -71,5 +70,5 @@ def _may_move(call: Call) -> bool:
 
 
 def _is_bound(call: Call) -> bool:
-    """Whether the call must stay at this node."""
+    """Return whether the call must stay on its current node."""
     return call.route is not None and (call.route.every or call.route.pinned is not None)

@@ -1,6 +1,6 @@
-"""The nodes of one service: which ones the registry lists, which are ejected, and which may take calls.
+"""Tracks the nodes of one service: which are registered, which are ejected, and which accept calls.
 
-All of it is worked out when something changes, and not for each call. How a call gets to a node is in `pool`.
+This state is recomputed on changes, not on each call. `pool` sends calls to the nodes.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from rpcfw.registry import Registration
 
 
 class PoolOwner(Protocol):
-    """What a pool needs of the client it belongs to.
+    """The interface that a pool requires from its cluster.
 
     Attributes:
-        fast_paths: by service, how its calls get a connection without routing. Each pool enters and removes its own.
+        fast_paths: the fast path of each service. Each pool adds and removes its own entry.
     """
 
     options: ClusterOptions
@@ -39,19 +39,19 @@ class PoolOwner(Protocol):
     fast_paths: dict[str, FastPath]
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """The peer at an endpoint, with its uses counted up; None where this client has no transport for it."""
+        """Return the peer for an endpoint and increment its use count. Returns None if no transport supports it."""
         ...
 
     def release(self, peer: Peer) -> None:
-        """Count its uses down; after the last one it closes."""
+        """Decrement a peer's use count, and close the peer at zero."""
         ...
 
-    def tell(self, event: ClusterEvent) -> None:
-        """Something happened."""
+    def emit(self, event: ClusterEvent) -> None:
+        """Report a cluster event."""
         ...
 
     def problem(self) -> str:
-        """Why the registry cannot be reached; empty when it can, or when there is none."""
+        """Return the reason why the registry is unreachable. Empty if it is reachable or there is no registry."""
         ...
 
 
@@ -59,26 +59,28 @@ class KnownNodes:
     """The nodes of one service.
 
     Attributes:
-        service: its name.
-        nodes: all that are known, by address.
+        service: the service name.
+        nodes: all known nodes, by address.
     """
 
     def __init__(self, service: str, owner: PoolOwner) -> None:
-        """Know none yet. `owner` is the client."""
+        """Start with no nodes."""
         self.service = service
         self.nodes: dict[str, Node] = {}
         self._owner = owner
-        self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick  # what goes in comes out
+        # Returns one of the nodes passed in.
+        self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick
         self._options = owner.options
         self._loop = asyncio.get_running_loop()
         self._make_node = WarmingNode if owner.options.warm_up_s else Node
         rules = owner.options.outlier
         self._outlier = Outlier(rules) if rules is not None else None
         self._ready: tuple[Node, ...] = ()
-        self._replying: tuple[Node, ...] = ()  # those of them that can reply
+        self._replying: tuple[Node, ...] = ()  # ready nodes that can send replies
         self._stale = True
         self._has_breakers = owner.options.breaker is not None or owner.options.method_breaker is not None
-        self._context: contextvars.Context | None = None  # of timers, which else keep that of a call
+        # For timers, which would otherwise keep a call's context alive.
+        self._context: contextvars.Context | None = None
         self._panicking = False
         self._known = False
         self._descriptions_changed = False
@@ -88,7 +90,7 @@ class KnownNodes:
         self._timer: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
-        """Give the nodes up; calls that wait for one fail."""
+        """Drop all nodes, and fail the calls that are waiting for one."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -99,7 +101,7 @@ class KnownNodes:
         self._waiting.notify()
 
     def update(self, registrations: Iterable[Registration]) -> None:
-        """The registry lists these now."""
+        """Apply the registry's current list of registrations."""
         now, self._known = self._loop.time(), True
         wanted = {registration.endpoint.address: registration for registration in registrations}
         if self._options.subset is not None:
@@ -131,12 +133,12 @@ class KnownNodes:
         return is_lost and peer.address in self.nodes
 
     def changed(self, peer: Peer) -> None:
-        """The state of a peer has changed."""
+        """Schedule a refresh after a peer changed state."""
         if peer.address in self.nodes:
             self._refresh_soon()
 
     def forget_statistics(self, peer: Peer) -> None:
-        """Forget the statistics of a peer: its server was restarted, or has recovered."""
+        """Reset a peer's statistics after its server restarted or recovered."""
         node = self.nodes.get(peer.address)
         if node is not None:
             self._forget_statistics_of(node)
@@ -151,14 +153,14 @@ class KnownNodes:
         self.nodes[peer.address] = node
         if self._context is None and not peer.one_way:
             self._context = peer.context
-        self._tell_event(EventKind.ADDED, peer.address, "")
+        self._emit_event(EventKind.ADDED, peer.address, "")
 
     def _remove(self, node: Node, reason: str) -> None:
         del self.nodes[node.address]
         if self._outlier is not None:
             self._apply(self._outlier.forget(node.address))
         self._owner.release(node.peer)
-        self._tell_event(EventKind.REMOVED, node.address, reason)
+        self._emit_event(EventKind.REMOVED, node.address, reason)
 
     def _forget_statistics_of(self, node: Node) -> None:
         back = self._outlier.forget(node.address) if self._outlier is not None else []
@@ -167,7 +169,7 @@ class KnownNodes:
         self._apply(back)
 
     def _refresh_soon(self) -> None:
-        """Refresh before the next call, or in the next turn of the loop: once, however many nodes are lost."""
+        """Refresh before the next call or in the next loop iteration. Several changes cause only one refresh."""
         if not self._stale and not self._closed:
             self._stale = True
             self._leave_fast_path()
@@ -178,19 +180,20 @@ class KnownNodes:
             self._refresh()
 
     def _refresh(self, at: float = -math.inf) -> None:
-        """Work out which nodes may be chosen, and when to look again.
+        """Recompute the eligible nodes and schedule the next refresh.
 
-        A loop may call a timer slightly before its time, `at`. That time counts, or the timer would be set again.
+        A timer may fire slightly before its scheduled time `at`. In that case `at` is used as the current time, so that
+        the same timer is not set again.
         """
         now, options, self._stale = max(self._loop.time(), at), self._options, False
         for node in list(self.nodes.values()):
             if node.unlisted_at is not None:
                 stays = node.peer.up and now < node.unlisted_at + options.stale_node_grace_s
                 if not stays:
-                    self._remove(node, "the registry lists it no longer")
+                    self._remove(node, "no longer listed in the registry")
         if self._outlier is not None:
             for node in self.nodes.values():
-                node.tell_outlier(now)
+                node.report_successes(now)
             self._apply(self._outlier.sweep(now))
         nodes = list(self.nodes.values())
         up = [node for node in nodes if node.peer.up and self.service not in node.peer.unhealthy]
@@ -198,8 +201,12 @@ class KnownNodes:
         panicking = self._outlier is not None and self._outlier.panicking(len(up), len(healthy))
         if panicking != self._panicking:
             self._panicking = panicking
-            text = "too many nodes are ejected: all get calls" if panicking else "ejection counts again"
-            self._tell_event(EventKind.PANIC, "", text)
+            text = (
+                "too many nodes are ejected: sending calls to all nodes"
+                if panicking
+                else "ejected nodes are excluded again"
+            )
+            self._emit_event(EventKind.PANIC, "", text)
         chosen = self._without_stalled(up if panicking or not healthy else healthy, now)
         chosen = replying = preferred(chosen, nodes, patient=not self._ready)
         mixed = 0 < sum(node.peer.one_way for node in nodes) < len(nodes)
@@ -215,7 +222,7 @@ class KnownNodes:
         self._waiting.notify()
 
     def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
-        """The nodes that have not stalled, after taking calls back from the others. All, where none could reply."""
+        """Withdraw calls from stalled nodes and return the other nodes, or all nodes if no other one can reply."""
         stalled = [node for node in nodes if node.peer.stalled]
         if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):
             return tuple(nodes)
@@ -252,13 +259,13 @@ class KnownNodes:
                 continue
             node.set_ejected(now, decision.ejected)
             kind = EventKind.EJECTED if decision.ejected else EventKind.RETURNED
-            self._tell_event(kind, node.address, decision.why)
+            self._emit_event(kind, node.address, decision.why)
 
     def _failed(self, node: Node, now: float) -> None:
-        """A call has failed in a way that counts as a failure of its node."""
+        """Report a node's failed call to outlier detection."""
         if self._outlier is None or self.nodes.get(node.address) is not node:
-            return  # it was removed, and another may be at its address
-        node.tell_outlier(now)
+            return  # the node was removed, and another may have its address
+        node.report_successes(now)
         decision = self._outlier.failed(node.address, now)
         if decision is not None:
             self._apply([decision])
@@ -266,11 +273,11 @@ class KnownNodes:
 
     def _breaker_changed(self, node: Node, method: str, what: str) -> None:
         about = f"of {method}: {what}" if method else what
-        self._tell_event(EventKind.BREAKER, node.address, about)
+        self._emit_event(EventKind.BREAKER, node.address, about)
         self._refresh_soon()
 
-    def _tell_event(self, kind: EventKind, address: str, reason: str) -> None:
-        self._owner.tell(ClusterEvent(self._loop.time(), kind, address, self.service, reason))
+    def _emit_event(self, kind: EventKind, address: str, reason: str) -> None:
+        self._owner.emit(ClusterEvent(self._loop.time(), kind, address, self.service, reason))
 
 
 def _restarted(before: Registration, after: Registration) -> bool:

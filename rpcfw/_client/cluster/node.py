@@ -1,7 +1,7 @@
-"""One service at one endpoint, as balancers see it: what was registered, and statistics of its calls.
+"""A node is one service at one endpoint. It holds the registration and the call statistics that balancers use.
 
-Statistics and breakers belong to the node, below the balancer, which needs no callbacks for them. After Finagle's
-failure accrual and Envoy's outlier detection.
+Statistics and circuit breakers belong to the node, so balancers need no callbacks. This follows Finagle's failure
+accrual and Envoy's outlier detection.
 """
 
 from __future__ import annotations
@@ -29,40 +29,40 @@ from rpcfw.registry import Registration
 
 _UNARY = CallKind.UNARY
 _MAX_METHOD_BREAKERS = 4096
-"""Far more than a client has methods to call: a safeguard."""
-_FORGIVING_S = 30.0
-"""For this time after a pause of this process, latencies are checked for calls that began before it."""
+"""A safety limit, far above the number of methods that a client calls."""
+_PAUSE_WINDOW_S = 30.0
+"""How long after a process pause to keep checking for calls that started before it."""
 _CIRCUITS = (ConsecutiveFailures, FailureRatio)
-"""Breakers that do nothing in `enter` while they are closed. A subclass may."""
+"""Breaker types whose `enter` does nothing while they are closed. This may not hold for subclasses."""
 _NO_BREAKER = Circuit(DEFAULT_RECOVERY, None)
 _NO_BREAKER.needs_successes = False
-_TO_BE_ASKED = Circuit(DEFAULT_RECOVERY, None)
-_TO_BE_ASKED.closed = False
+_ALWAYS_CHECK = Circuit(DEFAULT_RECOVERY, None)
+_ALWAYS_CHECK.closed = False
 
 
 class Node:
-    """A balancer's node.
+    """One service at one endpoint, as passed to a balancer.
 
     Attributes:
-        registration: what the registry says of it.
-        peer: its endpoint.
-        address: what identifies it.
-        channel: where its calls go.
-        statistics: of its calls.
-        breaker: of the node, if there is one,
-        method_breakers: and those of its methods.
-        circuit: stands for all of these: a plain call may begin without `begins` as long as it is closed.
-        is_untimed: the latency of the next call that ends may not count, see `counted_from`.
-        now: the loop's time.
-        weight: as registered.
-        ejected: it gets no calls for a while, as too many fail or are slow; see `set_ejected`.
-        unlisted_at: when the registry ceased to list it; None while it is listed.
+        registration: the node's registry entry.
+        peer: the connection state of its endpoint.
+        address: the address that identifies the node.
+        channel: the channel that carries its calls.
+        statistics: its call statistics.
+        breaker: the circuit breaker for the whole node, if configured.
+        method_breakers: the circuit breaker for each method.
+        circuit: a shortcut for the breakers. While it is closed, a unary call may skip `begins`.
+        is_untimed: whether the latency of the next call may have to be ignored. See `counted_from`.
+        now: returns the event loop's time.
+        weight: the registered weight.
+        ejected: whether outlier detection has temporarily ejected the node. See `set_ejected`.
+        unlisted_at: when the registry stopped listing the node, or None while it is listed.
     """
 
     __slots__ = ("_has_method_breakers", "_judge_error", "_losses", "_on_breaker", "_on_failure", "_options",
-                 "_outlier", "_timed_from", "_told", "_told_s", "address", "breaker", "channel", "circuit",
-                 "ejected", "is_untimed", "method_breakers", "now", "peer", "registration", "statistics",
-                 "unlisted_at", "weight")  # fmt: skip
+                 "_outlier", "_reported_s", "_reported_successes", "_timed_from", "address", "breaker",
+                 "channel", "circuit", "ejected", "is_untimed", "method_breakers", "now", "peer",
+                 "registration", "statistics", "unlisted_at", "weight")  # fmt: skip
 
     weight: float
 
@@ -89,8 +89,8 @@ class Node:
         self._has_method_breakers = options.method_breaker is not None
         self.channel = peer.channel
         self._judge_error = options.is_failure
-        self._told, self._told_s = 0, 0.0  # of the successes, what the outlier detection knows
-        self._losses = -1  # of the peer's losses the one that was counted last
+        self._reported_successes, self._reported_s = 0, 0.0  # successes already reported to outlier detection
+        self._losses = -1  # the last connection loss that was counted
         self.breaker: Breaker | None = None
         self.method_breakers: dict[MethodSpec, Breaker] = {}
         self.reset()
@@ -100,48 +100,48 @@ class Node:
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where it is, with the weight and labels that were registered."""
+        """The node's endpoint, including its registered weight and labels."""
         return self.registration.endpoint
 
     @property
     def version(self) -> str:
-        """Of the service, as registered."""
+        """The registered version of the service."""
         return self.registration.version
 
     @property
     def labels(self) -> Mapping[str, str]:
-        """As registered."""
+        """The registered labels."""
         return self.registration.endpoint.labels
 
     @property
     def available(self) -> bool:
-        """Whether it can be reached, and does not say that it is unhealthy."""
+        """Whether the node is reachable and does not report the service as unhealthy."""
         return self.peer.up and self.registration.service not in self.peer.unhealthy
 
     @property
     def in_flight(self) -> int:
-        """Calls in progress."""
+        """The number of calls in progress."""
         return self.statistics.in_flight
 
     @property
     def reported(self) -> Mapping[str, float]:
-        """What its server's last heartbeat said."""
+        """The load figures from the server's last heartbeat."""
         return self.peer.reported
 
     def describe(self, registration: Registration) -> None:
-        """The registry says this of it now."""
+        """Update the node from its current registration."""
         self.registration = registration
         self.weight = float(registration.endpoint.weight)
 
     def reset(self) -> None:
-        """Forget how calls went: the server was restarted."""
+        """Reset the statistics and breakers, for example after the server restarted."""
         self.statistics.forget()
         self.is_untimed, self._timed_from = True, math.inf
         make = self._options.breaker
         self.breaker = make() if make is not None else None
-        self.circuit = _NO_BREAKER if self.breaker is None else _TO_BE_ASKED
+        self.circuit = _NO_BREAKER if self.breaker is None else _ALWAYS_CHECK
         if self._has_method_breakers:
-            self.circuit = _TO_BE_ASKED
+            self.circuit = _ALWAYS_CHECK
         elif isinstance(self.breaker, Circuit) and type(self.breaker) in _CIRCUITS:
             self.circuit = self.breaker
         if self.breaker is not None:
@@ -149,31 +149,31 @@ class Node:
         self.method_breakers.clear()
         if self._outlier is not None:
             self._outlier.add(self.address)
-            self._told, self._told_s = self.statistics.successes, self.statistics.total_s
+            self._reported_successes, self._reported_s = self.statistics.successes, self.statistics.total_s
 
-    def tell_outlier(self, now: float) -> None:
-        """Let the outlier detection know of the calls that ended well since the last time."""
+    def report_successes(self, now: float) -> None:
+        """Report the successful calls since the last report to outlier detection."""
         statistics, outlier = self.statistics, self._outlier
-        calls, took_s = statistics.successes - self._told, statistics.total_s - self._told_s
+        calls, took_s = statistics.successes - self._reported_successes, statistics.total_s - self._reported_s
         if calls and outlier is not None:
-            self._told, self._told_s = statistics.successes, statistics.total_s
-            if not self.ejected:  # what ended while it was out had begun before
+            self._reported_successes, self._reported_s = statistics.successes, statistics.total_s
+            if not self.ejected:  # calls that ended during the ejection started before it
                 outlier.succeeded(self.address, now, took_s, calls)
 
     def set_ejected(self, now: float, ejected: bool) -> None:
-        """Eject it, or take it back with empty statistics."""
-        self.tell_outlier(now)
+        """Eject the node, or restore it with empty statistics."""
+        self.report_successes(now)
         self.ejected = ejected
         if not ejected:
             self.statistics.forget()
 
     def paused(self, now: float) -> None:
-        """This process did not run until now, so the latency of calls that began before is not counted."""
+        """Record that this process was paused until `now`. The latency of calls that started earlier is ignored."""
         if self._timed_from != math.inf:
             self.is_untimed, self._timed_from = True, now
 
     def permits(self, call: Call, now: float) -> bool:
-        """Whether no breaker would refuse this call."""
+        """Return whether all breakers would allow this call."""
         if self.breaker is not None and not self.breaker.permits(now):
             return False
         breaker = self.method_breakers.get(call.method)
@@ -181,16 +181,16 @@ class Node:
 
     @property
     def guarded(self) -> bool:
-        """Whether any of its breakers is not closed."""
+        """Whether any of the node's breakers is open or half-open."""
         now = self.now()
         if self.breaker is not None and self.breaker.state(now) is not State.CLOSED:
             return True
         return any(breaker.state(now) is not State.CLOSED for breaker in self.method_breakers.values())
 
     async def handler(self, call: Call) -> Any:
-        """Make a call here, and remember how it went.
+        """Make a call on this node and record its outcome.
 
-        A call on the fast path does without this: its connection tells the node of it.
+        Calls on the fast path bypass this method and update the node directly.
         """
         begun, passed = self.now(), None
         try:
@@ -203,15 +203,16 @@ class Node:
                 self.failed(begun, error, passed)
             raise
         if call.method.kind.streams_out:
-            stream = StreamedCall(self, passed, begun, self._judge)  # pyright: ignore[reportArgumentType]  # `now` is no method
+            # `now` is not a method.
+            stream = StreamedCall(self, passed, begun, self._judge)  # pyright: ignore[reportArgumentType]
             return through(result, lambda items: WatchedItems(items, stream.ended, stream.began))
         self.succeeded(begun, self.now(), passed)
         return result
 
-    # the outcome of calls: written out for speed, as every call to a node passes here
+    # Call outcomes. These methods are inlined for speed, because they run for every call.
 
     def begins(self, call: Call, now: float) -> Passed:
-        """A call is about to be made. Returns the breakers it has passed. Raises RpcError when one refuses it."""
+        """Record the start of a call and return the breakers it entered. Raises RpcError if a breaker rejects it."""
         passed: Passed = ()
         breaker = self.breaker
         if breaker is not None:
@@ -225,7 +226,7 @@ class Node:
         return passed
 
     def succeeded(self, begun: float, now: float, passed: Passed) -> None:
-        """A call has a result."""
+        """Record a successful call."""
         statistics = self.statistics
         if self.is_untimed:
             begun = self.counted_from(begun, now)
@@ -236,20 +237,20 @@ class Node:
                 breaker.leave(now, ticket, False)
 
     def counted_from(self, begun: float, now: float) -> float:
-        """The begin of a call that has ended now, moved where its latency should not count."""
+        """Return the start time to use for a call's latency, adjusted if the real latency should be ignored."""
         if begun >= self._timed_from:
-            self.is_untimed = now - self._timed_from < _FORGIVING_S
+            self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
             return begun
         if self._timed_from == math.inf:  # the first call compares interfaces and fills caches
             self.is_untimed, self._timed_from = False, -math.inf
-        return now - self.statistics.peak_s  # which changes nothing
+        return now - self.statistics.peak_s  # leaves the latency estimate unchanged
 
     def failed(self, begun: float, error: BaseException, passed: Passed) -> None:
-        """A call has failed, or was cancelled."""
+        """Record a failed or cancelled call."""
         self._left(passed, begun, self._judge(error))
 
     def _enter_method(self, call: Call, now: float, passed: Passed) -> Passed:
-        """Pass the breaker of the method, once that of the node is passed. Raises RpcError UNAVAILABLE."""
+        """Enter the method's breaker after the node's. Raises RpcError UNAVAILABLE if it rejects the call."""
         breaker = self.method_breakers.get(call.method)
         if breaker is None:
             make = self._options.method_breaker
@@ -265,8 +266,8 @@ class Node:
         return (*passed, (breaker, ticket))
 
     def _unlisted(self) -> RpcError:
-        """The error of a call that was made while this node was there, and is awaited only now."""
-        message = f"{self.address} is used no more: the registry lists it no longer"
+        """Return the error for a call that was awaited only after its node had been removed."""
+        message = f"{self.address} was removed: no longer listed in the registry"
         error = RpcError(Code.UNAVAILABLE, message, executed=False)
         error.endpoint = self.address
         error.names_nodes = True
@@ -276,10 +277,10 @@ class Node:
         about = f"the breaker of {method}" if method else "its breaker"
         state, wait_s = breaker.state(now), breaker.retry_at(now) - now
         if state is State.OPEN:
-            then = f"it lets calls through again in {wait_s:.1f} s"
+            then = f"it allows calls again in {wait_s:.1f} s"
         else:
-            then = "it lets only some calls through, until they succeed"
-        message = f"{self.address}: {about} is {state.value}, as calls failed there lately; {then}"
+            then = "it allows only trial calls until they succeed"
+        message = f"{self.address}: {about} is {state.value} after recent failures; {then}"
         error = RpcError(Code.UNAVAILABLE, message, {"breaker": state.value}, executed=False)
         error.endpoint = self.address
         error.names_nodes = True
@@ -292,27 +293,27 @@ class Node:
         breaker.on_change(changed)
 
     def _judge(self, error: BaseException) -> bool | None:
-        """Whether an error counts as a failure of this node; None to ignore it. Adds the node to the error."""
+        """Return whether an error counts as a node failure, or None to ignore it. Also adds the node to the error."""
         if isinstance(error, Abandoned):
-            return None  # that it has stalled is known
+            return None  # the stall is already known
         if isinstance(error, RpcError):
             if not error.endpoint:
                 error.endpoint = self.address
             if error.code is Code.UNAVAILABLE and self.peer.instance:
                 error.details.setdefault("instance", self.peer.instance)
             if isinstance(error, Redirect):
-                return None  # it is healthy, and has done nothing
+                return None  # the node is healthy and did not run the call
             if error.executed is False and error.origin is not Origin.REMOTE:
-                return None  # it has not reached the server; that it cannot be reached the peer knows
+                return None  # the call never reached the server, and the peer tracks reachability
             if error.code is Code.UNAVAILABLE and error.origin is Origin.CONNECTION and not self.peer.up:
-                # a lost connection is one failure, however many calls were in progress
+                # A lost connection counts as one failure, regardless of the number of calls in progress.
                 counted, self._losses = self._losses == self.peer.losses, self.peer.losses
                 if counted:
                     return None
         return self._judge_error(error)
 
     def _left(self, breakers: Passed, begun: float, failed: bool | None) -> None:
-        """A call has ended with an error. `failed` is what `_judge` says of it."""
+        """Record a call that ended with an error. `failed` is the result of `_judge`."""
         now, statistics = self.now(), self.statistics
         statistics.in_flight -= 1
         for breaker, ticket in breakers:
@@ -335,9 +336,9 @@ class WarmingNode(Node):
 
     @property
     def weight(self) -> float:
-        """As registered, less while the server warms up."""
+        """The registered weight, reduced while the server warms up."""
         return self._weight * self.peer.warmth(self.now())
 
     @weight.setter
-    def weight(self, weight: float) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]  # it can be set
+    def weight(self, weight: float) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]  # it has a setter
         self._weight = weight

@@ -1,4 +1,4 @@
-"""The options of a client for several nodes."""
+"""Options for clients with multiple nodes."""
 
 from __future__ import annotations
 
@@ -32,28 +32,37 @@ _NUMBERS = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClusterOptions:
-    """How nodes are watched and chosen. Times in seconds.
+    """Settings for how a client monitors and selects nodes. All times are in seconds.
+
+    Example:
+        ```python
+        cluster = rpcfw.ClusterOptions(heartbeat_s=1.0, subset=10)
+        client = rpcfw.connect("zeroconf://", cluster=cluster)
+        ```
 
     Attributes:
-        routers: narrow the nodes for each call, in this order, before the balancer picks.
-        heartbeat_s: the interval between pings of a node; longer where its server permits only fewer.
-        max_missed_heartbeats: a node is given up after this number of unanswered heartbeats; see `detector`.
-        detector: makes the failure detector of a node; by default `HeartbeatTimeout`, by the two above.
-        attempt_s: how long one attempt to connect may take, handshake included.
-        max_backoff_s: the longest wait between two such attempts; a node is back at most `attempt_s` and this, with a
-            jitter of a fifth, after it can be reached again.
-        wait_s: how long a call waits for a node when none can be reached; it fails with UNAVAILABLE then.
-        stale_node_grace_s: how long a node that answers its heartbeats stays although the registry lists it no longer.
-            A registry that lost its data thus costs no call; a server that leaves says so itself.
-        breaker: makes the circuit breaker of a node; None for none.
-        method_breaker: makes the circuit breaker of each method of a node; None for none.
-        is_failure: whether the error of a call counts as a failure of its node: True, False, or None to ignore it.
-        outlier: when nodes whose calls fail or are slow are ejected, and for how long; None for no ejection.
-        subset: the number of nodes of a service to connect to, the same ones each time; None for all.
-        warm_up_s: the time over which the weight of a server that has just started grows; 0: at once.
-        on_event: is told what happens to nodes; by default it is logged.
-        redirect_to: whether a server may send calls on, with `Redirect`, to this endpoint, which neither the registry
-            nor the caller has named; None for never. Arguments and metadata go there, tokens among them.
+        routers: filters applied to the nodes for each call, in order, before the balancer selects one.
+        heartbeat_s: the interval between pings to a node. It is increased if the server requires a longer one.
+        max_missed_heartbeats: the number of unanswered heartbeats after which a node is marked as down.
+        detector: a factory for each node's failure detector. Defaults to `HeartbeatTimeout` with `heartbeat_s` and
+            `max_missed_heartbeats`.
+        attempt_s: the timeout for one connection attempt, including the handshake.
+        max_backoff_s: the maximum delay between connection attempts, with 20% jitter. A node that becomes reachable is
+            back in use within `attempt_s` plus this delay.
+        wait_s: how long a call waits for a reachable node before it fails with UNAVAILABLE.
+        stale_node_grace_s: how long to keep using a responsive node after the registry stops listing it. This prevents
+            failed calls if the registry loses its data. A server that shuts down notifies clients directly.
+        breaker: a factory for each node's circuit breaker, or None for no breaker.
+        method_breaker: a factory for one circuit breaker per method and node, or None for no such breakers.
+        is_failure: classifies a call's error. It returns True for a node failure, False for a success, or None to
+            ignore the error.
+        outlier: the rules for temporarily ejecting failing or slow nodes. None disables ejection.
+        subset: the number of nodes per service to connect to, or None for all. The selection is stable.
+        warm_up_s: the period over which a newly started server ramps up to its full weight. 0 disables warm-up.
+        on_event: called with each `ClusterEvent`. By default, events are logged.
+        redirect_to: returns whether to follow a `Redirect` to an endpoint that is not one of the client's nodes. With
+            None, such redirects are never followed. The target receives the call's arguments and metadata, including
+            any tokens.
     """
 
     routers: Sequence[Router] = ()
@@ -73,7 +82,7 @@ class ClusterOptions:
     on_event: EventListener = log_event
     redirect_to: Callable[[Endpoint], bool] | None = None
 
-    # older names
+    # Former names.
     misses: int = alias_field()
     linger_s: float = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()
@@ -92,7 +101,9 @@ class ClusterOptions:
             check_instance(self.outlier, "outlier", OutlierRules, "OutlierRules(), or None")
         if self.subset is not None:
             check_number(self.subset, "subset")
-        check_function(self.is_failure, "is_failure", "an error", "a function that gives True, False or None")
+        check_function(
+            self.is_failure, "is_failure", "an error", "a function that returns True, False or None"
+        )
         if self.redirect_to is not None:
             example = 'lambda endpoint: endpoint.host.endswith(".shop.internal")'
             check_function(self.redirect_to, "redirect_to", "an endpoint", example)
@@ -109,10 +120,10 @@ class ClusterOptions:
             raise ValueError(f"subset={self.subset!r} must be at least 1, or None for all nodes")
 
     def new_detector(self, every_s: float | None = None) -> FailureDetector:
-        """The failure detector of one node.
+        """Create the failure detector for one node.
 
         Args:
-            every_s: the interval between heartbeats, where the node permits fewer than `heartbeat_s` says.
+            every_s: the heartbeat interval, if the node requires a longer one than `heartbeat_s`.
         """
         if self.detector is not None and every_s is None:
             return self.detector()

@@ -1,7 +1,7 @@
-"""One endpoint of a cluster: keeps it connected, and watches its heartbeats.
+"""Keeps one endpoint of a cluster connected and monitors its heartbeats.
 
-A peer connects by itself, and again after each loss, so a cluster knows what can be reached before there is a call. All
-services at the endpoint share the peer. Which calls it gets is decided in `pool`, how they went is kept in `node`.
+A peer connects and reconnects in the background, so the cluster knows which nodes are reachable before a call is made.
+All services at an endpoint share its peer. `pool` selects nodes, and `node` records call outcomes.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ logger = get_logger("rpcfw.cluster")
 _NUMBERS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
 _MAX_NAMES = 64
-"""The number of unhealthy services that are taken from a heartbeat."""
+"""The maximum number of unhealthy service names to read from a heartbeat."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PeerResources:
-    """What the peers of one client share."""
+    """Resources shared by the peers of one client."""
 
     options: ClusterOptions
     shared: Shared
@@ -44,31 +44,34 @@ class PeerResources:
 
 
 class Peer:
-    """One endpoint.
+    """The connection and health state of one endpoint.
 
     Attributes:
-        channel: its connections.
-        up: it is connected, answers its heartbeats, and does not say that it is shutting down.
-        draining: it says that it is shutting down.
-        reason: why it is not up, a sentence.
-        reported: the numbers of its last heartbeat.
-        instance: names the run of the server behind the endpoint; empty while it is not known.
-        unhealthy: those of its services that it says are unhealthy.
-        uses: how many nodes use it.
-        one_way: it carries datagrams, and so only calls that want no reply.
-        attempted: whether it can be reached has been tried.
-        losses: how often it went down.
-        was_silent: it was given up for its silence, and is not back yet. So its failed calls say little about it.
-        context: its own, without that of the call that happened to be first.
+        channel: the connections to the endpoint.
+        up: whether it is connected, answers heartbeats, and is not shutting down.
+        draining: whether it has announced that it is shutting down.
+        reason: a human-readable reason why it is not up.
+        reported: the load figures from its last heartbeat.
+        instance: the server's instance ID, or an empty string while unknown.
+        unhealthy: the services that it reports as unhealthy.
+        uses: the number of nodes that use this peer.
+        one_way: whether it uses datagrams and therefore supports only one-way calls.
+        attempted: whether a connection attempt has finished.
+        losses: the number of times that it went down.
+        was_silent: whether it is down because of missed heartbeats. Its failure statistics are then unreliable.
+        context: the peer's own context, independent of the first call.
     """
 
     def __init__(
-        self, endpoint: Endpoint, resources: PeerResources, tell: Callable[[Peer, ClusterEvent | None], None]
+        self,
+        endpoint: Endpoint,
+        resources: PeerResources,
+        on_change: Callable[[Peer, ClusterEvent | None], None],
     ) -> None:
         self.endpoint = endpoint
         self.address = endpoint.address
         self._options = resources.options
-        self._tell = tell
+        self._on_change = on_change
         self.channel = channel_to(endpoint, resources.transports, resources.shared, self._channel_changed)
         self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
         self.draining = False
@@ -84,22 +87,22 @@ class Peer:
         self._rng = resources.shared.rng
         self._first_backoff_s = resources.shared.options.first_backoff_s
         self._started_at = -math.inf
-        self._woke_at = -math.inf  # when this process went on after a pause
-        self._left_because = ""  # why its connection was given up, while the next one has yet to come
+        self._woke_at = -math.inf  # when this process resumed after a pause
+        self._close_reason = ""  # why the last connection closed, while reconnecting
         self._wakeup: asyncio.Future[float] | None = None
         self._keeping: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to connect. Once; until `close` or `leave`."""
+        """Start connecting in the background until `close` or `leave`. Call this only once."""
         if isinstance(self.channel, Channel):
             loop = asyncio.get_running_loop()
-            # in a context of its own: it outlives the call that happened to be first
+            # Use the peer's own context, because the task outlives the first call.
             self._keeping = loop.create_task(
                 self._keep_connected(self.channel), name=f"rpcfw peer {self.address}", context=self.context
             )
 
     def warmth(self, now: float) -> float:
-        """The share of its weight that it gets, from 0.1 to 1, as it started a while ago."""
+        """Return the warm-up factor for the peer's weight, from 0.1 to 1, based on the server's uptime."""
         warm_up_s = self._options.warm_up_s
         if not warm_up_s or self._started_at == -math.inf:
             return 1.0
@@ -107,11 +110,11 @@ class Peer:
 
     @property
     def stalled(self) -> bool:
-        """Whether it leaves a ping unanswered, though it is connected."""
+        """Whether the peer is connected but has not answered a ping."""
         return self.up and self._silence.stalled
 
     def look(self, now: float, late_s: float) -> None:
-        """Check how long it has been silent. For `late_s` seconds of that, this process itself did not run."""
+        """Check how long the peer has been silent. `late_s` is how long this process was just paused."""
         if late_s > LOOK_S:
             self._woke_at = now
         if isinstance(self.channel, Channel) and (connections := self.channel.connections):
@@ -123,12 +126,12 @@ class Peer:
                     self._ping(connections, now)
 
     def unlist(self) -> None:
-        """The registry lists it no longer, so it will not be connected again."""
-        if self._left_because:
-            self._went_down("the registry lists it no longer")
+        """Record that the registry no longer lists the peer, so it will not reconnect."""
+        if self._close_reason:
+            self._went_down("no longer listed in the registry")
 
     async def leave(self) -> None:
-        """Make no new calls; close when those in progress have ended, or at once when this is cancelled."""
+        """Stop making calls, and close when those in progress have finished. Closes immediately if cancelled."""
         try:
             await self._stop()
             if isinstance(self.channel, Channel):
@@ -137,7 +140,7 @@ class Peer:
             await self.channel.close()
 
     async def close(self) -> None:
-        """Close at once."""
+        """Close the peer immediately."""
         await self._stop()
         await self.channel.close()
 
@@ -149,7 +152,7 @@ class Peer:
             await asyncio.wait([keeping])
 
     async def _keep_connected(self, channel: Channel) -> None:
-        """Connect and exchange heartbeats, again and again. Wait longer each time where connections end at once."""
+        """Connect and exchange heartbeats in a loop. Back off if connections keep closing immediately."""
         loop, longest_s, short = asyncio.get_running_loop(), self._options.max_backoff_s, 0
         while True:
             try:
@@ -162,7 +165,7 @@ class Peer:
             except RpcError as error:
                 self._went_down(error.message)
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), longest_s * 1.2)
-            except Exception as error:  # a transport's or a detector's: the peer is not lost for that
+            except Exception as error:  # raised by a transport or detector, so keep trying
                 reason, wait_s = f"{type(error).__name__}: {error}", longest_s
                 if reason != self.reason:
                     logger.exception("%s cannot be used", self.address)
@@ -173,36 +176,36 @@ class Peer:
                 short = short + 1 if loop.time() - came_at < self._options.attempt_s else 0
                 if not short or channel.connections:
                     continue
-                if self._left_because and short > 1:
-                    self._went_down("and so it did again")
+                if self._close_reason and short > 1:
+                    self._went_down("the next connection was closed too")
                 wait_s = min(longest_s, self._first_backoff_s * 1.6 ** min(short - 1, 64))
                 wait_s *= self._rng.uniform(0.8, 1.2)
             await asyncio.sleep(wait_s)
 
     async def _exchange_heartbeats(self, channel: Channel, connection: ClientConnection) -> None:
-        """Exchange heartbeats until the connection takes no more calls. Whatever the server sends is a sign of life."""
+        """Exchange heartbeats until the connection stops accepting calls. Any received data counts as a heartbeat."""
         loop, session, detector = asyncio.get_running_loop(), connection.session, self._options.new_detector()
         silence, is_slow = self._silence, False
         longest_s = self._options.heartbeat_s * self._options.max_missed_heartbeats
         detector.heartbeat(max(session.heard_at, self._woke_at))
 
         def heard() -> None:
-            if connection.usable:  # else it is the last heartbeat of a server that is shutting down
+            if connection.usable:  # otherwise this is the last heartbeat of a server that is shutting down
                 self._heard(session.peer_load)
 
         session.on_pong = heard
-        share = self._rng.uniform(0.5, 1.0)  # of the first interval: not all nodes should beat at once
+        share = self._rng.uniform(0.5, 1.0)  # jitter the first interval to spread the heartbeats
         try:
             while connection.usable:
                 now = loop.time()
                 self._ping(channel.connections, now)
                 every_s = self._every_s()
-                if not is_slow and every_s >= longest_s:  # the server permits too few pings for this detector
+                if not is_slow and every_s >= longest_s:  # the server allows too few pings for this detector
                     is_slow, detector = True, self._options.new_detector(every_s)
                 following = now + every_s * share
                 share = 1.0
                 while connection.usable and now < following:
-                    # no decision before a wait, however short: a pause of this process is known after one
+                    # Always wait before deciding, however briefly: a process pause is only detected after a wait.
                     at = max(min(following, detector.deadline()), now + _SHORTEST_WAIT_S)
                     now = await self._until(at, connection)
                     heard_at = silence.heard(session.heard_at)
@@ -214,18 +217,18 @@ class Peer:
             session.on_pong = None
 
     def _ping(self, connections: Iterable[ClientConnection], now: float) -> None:
-        for connection in connections:  # with a `pool_size` there are several
+        for connection in connections:  # there are several if `pool_size` > 1
             connection.session.beat()
         self._silence.pinged(now, self.reported.get("ping_s", 0.0) * SLOWER)
 
     def _every_s(self) -> float:
-        """The interval between heartbeats: as configured, but no shorter than the server permits."""
+        """Return the configured heartbeat interval, or the server's minimum if that is longer."""
         return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
 
     async def _until(self, at: float, connection: ClientConnection) -> float:
-        """Wait until that time, or until the connection takes no more calls. The time it is then.
+        """Wait until `at` or until the connection stops accepting calls, and return the current time.
 
-        A loop may call a timer a little before its time: it counts, or there would be another for the same instant.
+        A timer that fires slightly early counts as on time. Otherwise a second timer would be set for the same instant.
         """
         loop = asyncio.get_running_loop()
         while connection.usable and loop.time() < at:
@@ -241,7 +244,7 @@ class Peer:
         return loop.time()
 
     def _heard(self, load: Mapping[str, Any]) -> None:
-        """Take the contents of a heartbeat. What is not of the expected type is ignored."""
+        """Process the contents of a heartbeat. Values of an unexpected type are ignored."""
         now = asyncio.get_running_loop().time()
         numbers = {name: load[name] for name in _NUMBERS if isinstance(load.get(name), int | float)}
         self.reported = numbers
@@ -250,23 +253,25 @@ class Peer:
         uptime_s = numbers.get("uptime_s")
         self._started_at = now - uptime_s if uptime_s is not None else -math.inf
         unhealthy = load.get("unhealthy", ())
-        told = frozenset(str(name) for name in unhealthy[:_MAX_NAMES]) if isinstance(unhealthy, list) else ()
+        services = (
+            frozenset(str(name) for name in unhealthy[:_MAX_NAMES]) if isinstance(unhealthy, list) else ()
+        )
         draining = load.get("draining") is True
-        changed = frozenset(told) != self.unhealthy
-        self.unhealthy = frozenset(told)
+        changed = frozenset(services) != self.unhealthy
+        self.unhealthy = frozenset(services)
         was_draining, self.draining = self.draining, draining
         if before and before != self.instance:
-            self._tell_event(EventKind.RESTARTED, f"run {self.instance} of the server, after {before}")
+            self._emit_event(EventKind.RESTARTED, f"run {self.instance} of the server, after {before}")
         if draining and not was_draining:
             self.up, self.reason = False, "it is shutting down"
-            self._tell_event(EventKind.DRAINING, "its heartbeat says that it is shutting down")
+            self._emit_event(EventKind.DRAINING, "the server is shutting down")
         elif changed:
-            names = ", ".join(sorted(told))
-            self._tell_event(EventKind.HEALTH, f"unhealthy: {names}" if names else "all services are healthy")
+            names = ", ".join(sorted(services))
+            self._emit_event(EventKind.HEALTH, f"unhealthy: {names}" if names else "all services are healthy")
         self._came_up()
 
     def _channel_changed(self) -> None:
-        """A connection has come, or takes no more calls."""
+        """Update the peer's state after a connection opened or stopped accepting calls."""
         wakeup = self._wakeup
         if wakeup is not None:
             _wake(wakeup, -math.inf)
@@ -278,36 +283,36 @@ class Peer:
         elif self.up and channel.is_lost:
             self._went_down(channel.last_end or "the connection was lost")
         elif self.up:
-            # idle, old, or its server shuts down: whether that is there is known when it has been connected to again
+            # The connection was idle or old, or the server is shutting down. Reconnecting will show whether it is up.
             self.up, self.reason = False, channel.last_end
-            self._left_because = channel.last_end or "the connection was given up"
-            self._tell(self, None)
+            self._close_reason = channel.last_end or "the connection was closed"
+            self._on_change(self, None)
         else:
-            self.draining = False  # the one that said so is gone
+            self.draining = False  # the draining server is gone
 
     def _came_up(self) -> None:
         if not self.up and not self.draining:
-            left_because, self._left_because = self._left_because, ""
+            close_reason, self._close_reason = self._close_reason, ""
             self.up, self.reason = True, ""
-            if left_because:
-                self._tell(self, None)
+            if close_reason:
+                self._on_change(self, None)
             else:
-                self._tell_event(EventKind.UP, "connected")
+                self._emit_event(EventKind.UP, "connected")
             self.was_silent = False
 
     def _went_down(self, reason: str) -> None:
-        left_because, self._left_because = self._left_because, ""
-        reason = f"{left_because}; {reason}" if left_because else reason
-        was, self.up, self.draining, self.reason = self.up or bool(left_because), False, False, reason
+        close_reason, self._close_reason = self._close_reason, ""
+        reason = f"{close_reason}; {reason}" if close_reason else reason
+        was, self.up, self.draining, self.reason = self.up or bool(close_reason), False, False, reason
         self._silence = Silence()
         tried, self.attempted = self.attempted, True
         self.losses += was
         if was or not tried:
-            self._tell_event(EventKind.DOWN, reason)
+            self._emit_event(EventKind.DOWN, reason)
 
-    def _tell_event(self, kind: EventKind, reason: str) -> None:
+    def _emit_event(self, kind: EventKind, reason: str) -> None:
         now = asyncio.get_running_loop().time()
-        self._tell(self, ClusterEvent(now, kind, self.address, "", reason))
+        self._on_change(self, ClusterEvent(now, kind, self.address, "", reason))
 
 
 def _wake(future: asyncio.Future[float], at: float) -> None:

@@ -1,7 +1,7 @@
-"""How a call gets to one of the nodes of its service.
+"""Sends a call to one of the nodes of its service.
 
-Most calls take the way in `fast_path`. Those that are retried, routed or explained, and all that are made while a
-breaker is not closed, go through `call_with_routing`. Which nodes there are is in `known_nodes`.
+Most calls use `fast_path`. `call_with_routing` handles calls that are retried, routed or traced, and all calls while a
+breaker is not closed. `known_nodes` tracks the nodes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rpcfw._client.cluster.choice import Choice, unavailable
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.node import Node
-from rpcfw._client.cluster.priority import in_charge
+from rpcfw._client.cluster.priority import active_priority
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.call_route import CallRoute, Outcomes
 from rpcfw._core.runtime.deadlines import LATE_S
@@ -22,12 +22,12 @@ from rpcfw._protocols.native.client.attempts import Abandoned, Unsent
 from rpcfw.balancer import ClockAware
 from rpcfw.errors import RpcError
 
-_TOLD = 5
-"""The number of nodes that an error names."""
+_MAX_LISTED_NODES = 5
+"""The maximum number of nodes listed in an error message."""
 
 
 class Pool(KnownNodes):
-    """The nodes of one service, and the calls to them."""
+    """Sends calls to the nodes of one service."""
 
     def __init__(self, service: str, owner: PoolOwner) -> None:
         super().__init__(service, owner)
@@ -36,16 +36,16 @@ class Pool(KnownNodes):
         self._choice = Choice(service, owner.options, owner.balancer)
 
     async def ready(self, count: int) -> None:
-        """Wait until `count` nodes take calls. Raises RpcError UNAVAILABLE when the client is closed meanwhile."""
+        """Wait until `count` nodes accept calls. Raises RpcError UNAVAILABLE if the client is closed first."""
         while len(self._ready) < count:
             if self._closed:
                 raise unavailable("this client was closed", {"waited_s": 0.0})
             await self._waiting.next_change()
 
-    # ---------------------------------------------------------------------------------------- with routing
+    # Routing
 
     async def call_with_routing(self, call: Call, recover: Recover | None) -> Any:
-        """Make a call at one of the nodes, or at each; what `recover` makes of a failure is the outcome."""
+        """Make a call on one node, or broadcast it to all. If the call fails, `recover` decides the outcome."""
         while True:
             began = self._loop.time()
             try:
@@ -55,7 +55,7 @@ class Pool(KnownNodes):
             except Abandoned as error:
                 call = moved(call, error, self._loop.time())
             except Unsent:
-                pass  # its connection closed before its turn came: any node may take it
+                pass  # its connection closed while it was queued, so any node may take it
             except RpcError as error:
                 if recover is None:
                     raise
@@ -70,16 +70,16 @@ class Pool(KnownNodes):
         return await node.handler(call)
 
     async def _call_every(self, call: Call) -> Outcomes:
-        """Make a call at each node; a pair of address and result, or exception, for each."""
+        """Broadcast a call, and return each node's address with its result or exception."""
         wait = Wait(self._loop, self._options.wait_s, call.deadline)
         in_time = not wait.is_over()
         while in_time and not self._all_tried() and not self._closed:
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
-        nodes = in_charge(self.nodes.values())
+        nodes = active_priority(self.nodes.values())
         if not call.method.oneway:
             nodes = [node for node in nodes if not node.peer.one_way] or nodes
         if not nodes:
-            raise self._none_there()
+            raise self._no_node_error()
         outcomes = await asyncio.gather(*(self._at(node, call) for node in nodes), return_exceptions=True)
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
 
@@ -92,11 +92,11 @@ class Pool(KnownNodes):
         try:
             return await node.handler(call)
         except Unsent:
-            return await node.handler(call)  # over another connection
+            return await node.handler(call)  # retry on another connection
 
     async def _choose(self, call: Call) -> Node:
-        """The node that takes a call. Raises RpcError UNAVAILABLE, after a while, when there is none."""
-        route, told = call.route, False
+        """Select the node for a call. Raises RpcError UNAVAILABLE if none becomes available in time."""
+        route, is_noted = call.route, False
         wait = Wait(self._loop, self._options.wait_s, call.deadline)
         in_time = not wait.is_over()
         while True:
@@ -104,62 +104,66 @@ class Pool(KnownNodes):
             self._refresh_stale()
             nodes: Sequence[Node] = self._ready if call.method.oneway else self._replying
             if route is not None and route.pinned is not None:
-                # also one that is ejected, as the call can go to no other
+                # Use the node even if it is ejected, because the call cannot go anywhere else.
                 node = self.nodes.get(route.pinned)
                 nodes = [node] if node is not None and node.peer.up else []
             if nodes:
                 return self._choice.narrow(nodes, call, now)
             if self._closed:
                 raise unavailable("this client was closed", {"waited_s": 0.0})
-            if route is not None and route.redirects and self._is_hopeless(route):
-                raise self._not_pinned(route)
+            if route is not None and route.redirects and self._is_target_unreachable(route):
+                raise self._pinned_node_error(route)
             if not in_time:
-                raise self._none_there() if route is None or route.pinned is None else self._not_pinned(route)
-            if route is not None and not told:
-                told = True
-                route.note(now, "cluster", f"waits for {route.pinned or self._why_none()}")
+                raise (
+                    self._no_node_error()
+                    if route is None or route.pinned is None
+                    else self._pinned_node_error(route)
+                )
+            if route is not None and not is_noted:
+                is_noted = True
+                route.note(now, "cluster", f"waits for {route.pinned or self._no_node_reason()}")
             in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
 
-    # ------------------------------------------------------------------------------------------------- errors
+    # Errors
 
-    def _why_none(self) -> str:
+    def _no_node_reason(self) -> str:
         problem = self._owner.problem()
         if not self._known:
             return f"the registry has not answered yet{': ' + problem if problem else ''}"
         if not self.nodes:
             return f"the registry lists no server of {self.service}{'; ' + problem if problem else ''}"
-        told = [
+        reasons = [
             f"{node.address}: {node.peer.reason or ('unhealthy' if node.peer.up else 'not connected')}"
-            for node in list(self.nodes.values())[:_TOLD]
+            for node in list(self.nodes.values())[:_MAX_LISTED_NODES]
         ]
-        more = len(self.nodes) - len(told)
-        return "; ".join(told) + (f"; and {more} more" if more > 0 else "")
+        more = len(self.nodes) - len(reasons)
+        return "; ".join(reasons) + (f"; and {more} more" if more > 0 else "")
 
-    def _none_there(self) -> RpcError:
+    def _no_node_error(self) -> RpcError:
         return unavailable(
-            f"no server of {self.service} can be reached: {self._why_none()}",
+            f"no server of {self.service} can be reached: {self._no_node_reason()}",
             {"waited_s": self._options.wait_s},
         )
 
-    def _is_hopeless(self, route: CallRoute) -> bool:
-        """Whether the node that a server has named for a call is unknown, or cannot be reached."""
+    def _is_target_unreachable(self, route: CallRoute) -> bool:
+        """Return whether the target of a redirect is unknown or unreachable."""
         node = self.nodes.get(route.pinned or "")
         return route.pinned is not None and (node is None or node.peer.attempted)
 
-    def _not_pinned(self, route: CallRoute) -> RpcError:
-        """Without `waited_s`, which would keep `Retry` from trying this node again."""
+    def _pinned_node_error(self, route: CallRoute) -> RpcError:
+        """Return the error for an unavailable pinned node. It omits `waited_s`, so that `Retry` may try again."""
         if route.redirects and route.pinned not in self.nodes:
-            known = ", ".join(list(self.nodes)[:_TOLD])
-            return unavailable(f"{route.pinned} is none of the nodes that this client knows: {known}", {})
+            known = ", ".join(list(self.nodes)[:_MAX_LISTED_NODES])
+            return unavailable(f"{route.pinned} is not one of this client's nodes: {known}", {})
         message = f"{route.pinned}, the only node that may take this call, cannot be reached"
         return unavailable(message, {})
 
 
 class Wait:
-    """How long one call waits. The time is granted again, once, where this process did not run during it.
+    """The time that a call may wait for a node. It restarts once if this process was paused during the wait.
 
     Attributes:
-        ends_at: when it is over.
+        ends_at: the time at which the wait ends.
     """
 
     __slots__ = ("_again", "_deadline", "_loop", "_wait_s", "ends_at")
@@ -172,7 +176,7 @@ class Wait:
         self.ends_at = min(deadline, loop.time() + wait_s)
 
     def is_over(self) -> bool:
-        """Whether the time has passed."""
+        """Return whether the wait has timed out."""
         now = self._loop.time()
         if self._again and now - self.ends_at > LATE_S:
             self._again = False

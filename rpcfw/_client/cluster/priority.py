@@ -1,4 +1,4 @@
-"""Priorities of nodes: calls go to those with the lowest number, as long as one of them can be reached.
+"""Node priorities: calls go to the nodes with the lowest priority value while any of them is reachable.
 
 Source: RFC 2782, "The format of the SRV RR".
 """
@@ -13,12 +13,12 @@ from rpcfw.router import subset
 
 
 def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool) -> tuple[Node, ...]:
-    """The usable nodes of the lowest priority.
+    """Return the usable nodes with the lowest priority value.
 
     Args:
-        usable: those that could take calls.
-        known: all of them.
-        patient: give none while a preferred node has not been tried yet, which takes one attempt to connect at most.
+        usable: the nodes that can accept calls.
+        known: all nodes.
+        patient: return no nodes until every preferred node has been tried. This takes at most one connection attempt.
     """
     priorities = {node.registration.priority for node in usable}
     lowest = min(priorities, default=0)
@@ -29,8 +29,8 @@ def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool)
     return tuple(node for node in usable if node.registration.priority == lowest)
 
 
-def in_charge(known: Iterable[Node]) -> list[Node]:
-    """All nodes of the lowest priority that has one which is up; of the lowest where none is."""
+def active_priority(known: Iterable[Node]) -> list[Node]:
+    """Return all nodes of the best priority that has a node up, or of the best priority if none is up."""
     nodes = list(known)
     lowest = min((node.registration.priority for node in nodes if node.peer.up), default=None)
     if lowest is None:
@@ -39,7 +39,7 @@ def in_charge(known: Iterable[Node]) -> list[Node]:
 
 
 def subset_of_each(wanted: dict[str, Registration], client_id: str, size: int) -> dict[str, Registration]:
-    """A client's subset of each priority, so that none takes the places of another."""
+    """Select a client's subset separately for each priority, so that priorities do not displace each other."""
     groups: dict[int, list[str]] = {}
     for address, registration in wanted.items():
         groups.setdefault(registration.priority, []).append(address)

@@ -1,6 +1,7 @@
-"""Nodes that only a server has named, when it sent a call on to them. `redirect_to` decides which of them are used.
+"""Connections to redirect targets: nodes that the client only knows from a server's `Redirect`.
 
-A guest takes the calls that are sent on to it and no others. It has no heartbeats and no breaker.
+`redirect_to` decides which targets are allowed. A target only receives redirected calls, and has no heartbeats or
+circuit breaker.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from rpcfw._protocols.native.client.connector import Shared
 from rpcfw.errors import RpcError
 from rpcfw.transport import Transport
 
-MAX_GUESTS = 100
-"""The number that a client connects to; calls are not sent on to further ones."""
+MAX_REDIRECT_TARGETS = 100
+"""The maximum number of redirect targets per client. Redirects to further targets fail."""
 
 
 class RedirectTargets:
-    """The connections to guests.
+    """The connections to a client's redirect targets.
 
     Args:
-        permits: whether calls may be sent on to an endpoint.
-        shared: how connections are kept.
-        transports: by scheme.
+        permits: returns whether calls may be redirected to an endpoint.
+        shared: connection options and shared resources.
+        transports: the transport for each scheme.
     """
 
     def __init__(
@@ -39,7 +40,7 @@ class RedirectTargets:
         self._channels: dict[str, Channel] = {}
 
     async def call(self, address: str, call: Call, recover: Recover | None) -> Any:
-        """Make a call there; what `recover` makes of a failure is the outcome."""
+        """Make a call to `address`. If the call fails, `recover` decides the outcome."""
         began = asyncio.get_running_loop().time()
         try:
             return await self._channel(address).attempt(call)
@@ -63,12 +64,12 @@ class RedirectTargets:
             transport = self._transports.get(endpoint.scheme)
             if transport is None or not self._permits(endpoint):
                 raise unavailable(
-                    f"{address} is none of this client's nodes, and redirect_to does not let calls go there",
+                    f"{address} is not one of this client's nodes, and redirect_to does not allow it",
                     {},
                 )
-            if len(self._channels) >= MAX_GUESTS:
+            if len(self._channels) >= MAX_REDIRECT_TARGETS:
                 raise unavailable(
-                    f"calls were sent on to {MAX_GUESTS} nodes that this client does not know", {}
+                    f"calls were redirected to too many unknown nodes (limit: {MAX_REDIRECT_TARGETS})", {}
                 )
             channel = self._channels[address] = Channel(endpoint, transport, self._shared)
         return channel

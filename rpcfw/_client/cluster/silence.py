@@ -1,8 +1,8 @@
-"""Finds peers that have stalled, by their silence, and tells that from a pause of this process.
+"""Stall detection: finds unresponsive peers and distinguishes them from pauses of this process.
 
-Missed heartbeats show only after seconds that a peer is gone, and until then a process that hangs would get calls. So a
-peer with calls in progress is pinged as soon as it is silent. One that leaves the ping unanswered has stalled: calls
-go to other nodes until it says something. What becomes of its calls is decided in `known_nodes`.
+Missed heartbeats take seconds to reveal a dead peer, and a hung process would receive calls until then. A peer with
+calls in progress is therefore pinged as soon as it goes silent. If it does not answer, it is marked as stalled, and
+calls go to other nodes until it responds. `known_nodes` handles its pending calls.
 """
 
 from __future__ import annotations
@@ -13,60 +13,60 @@ import math
 from collections.abc import Callable
 
 LOOK_S = 0.2
-"""Seconds between two looks at all peers."""
+"""The interval between checks of all peers, in seconds."""
 ASK_AFTER_S = 0.2
-"""A peer with calls in progress is pinged after this much silence."""
+"""How long a peer with calls in progress may be silent before it is pinged."""
 PATIENCE_S = 0.4
-"""A ping may stay unanswered for this time, unless the peer has been slower lately."""
+"""How long a ping may go unanswered. This is extended for peers that were recently slower."""
 _MAX_PATIENCE_S = 2.0
-_FADES = 0.8
-"""What is left of the slowest answer after each quicker one."""
+_DECAY = 0.8
+"""The decay factor applied to the slowest response time after each faster response."""
 _PUNCTUAL_S = 0.01
-"""A timer that is later than this was held up."""
+"""A timer that fires more than this late indicates a pause."""
 
 
 class Silence:
-    """The silence of one connected peer. No clock: the time is passed in, in seconds.
+    """Tracks the silence of one connected peer. The caller passes in the time, in seconds.
 
     Attributes:
-        stalled: it has left a ping unanswered, and said nothing since.
+        stalled: whether a ping timed out and nothing has been received since.
     """
 
     __slots__ = ("_asked_at", "_excused", "_heard_at", "_is_early", "_pinged_at", "_slowest_s", "stalled")
 
     def __init__(self) -> None:
         self.stalled = False
-        self._asked_at = math.inf  # when the first ping was sent that is unanswered
-        self._pinged_at = -math.inf  # when any was sent last
-        self._is_early = False  # it came sooner than the peer permits
-        self._slowest_s = 0.0  # of its answers lately
+        self._asked_at = math.inf  # when the oldest unanswered ping was sent
+        self._pinged_at = -math.inf  # when the last ping was sent
+        self._is_early = False  # the last ping was sooner than the peer allows
+        self._slowest_s = 0.0  # the slowest recent response
         self._heard_at = -math.inf
-        self._excused = 0.0  # of the silence since then, what this process did not run
+        self._excused = 0.0  # time since `_heard_at` during which this process was paused
 
     def pinged(self, now: float, least_s: float) -> None:
-        """A ping is sent, to a peer that permits one in `least_s` seconds."""
+        """Record a ping to a peer that allows one ping every `least_s` seconds."""
         self._is_early = now - self._pinged_at < least_s
         self._pinged_at = now
         self._asked_at = min(self._asked_at, now)
 
     def may_ping(self, now: float, least_s: float) -> bool:
-        """Whether another ping is allowed: one may come early, but not two in a row."""
+        """Return whether another ping is allowed. One ping may be early, but not two in a row."""
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
-        """The peer said something last at that time. Returns it, later by what this process has not run since."""
+        """Record when data was last received. Returns `at` plus the time this process has been paused since."""
         if at != self._heard_at:
             self._heard_at, self._excused = at, 0.0
         return at + self._excused
 
     def look(self, now: float, heard_at: float, late_s: float, *, owes: bool) -> bool:
-        """Update `stalled`. Returns whether to ping the peer.
+        """Update `stalled`, and return whether to ping the peer.
 
         Args:
-            now: the present time.
-            heard_at: when it said something last.
-            late_s: for how long this process has not run just now; no answer could be read in that time.
-            owes: whether it has calls in progress.
+            now: the current time.
+            heard_at: when data was last received from the peer.
+            late_s: how long this process was just paused and unable to read responses.
+            owes: whether the peer has calls in progress.
         """
         self.heard(heard_at)
         if late_s and heard_at <= now - late_s:
@@ -74,7 +74,7 @@ class Silence:
             self._asked_at += late_s
         if heard_at >= self._asked_at:
             took_s = heard_at - self._asked_at
-            self._slowest_s = max(took_s if took_s > LOOK_S else 0.0, self._slowest_s * _FADES)
+            self._slowest_s = max(took_s if took_s > LOOK_S else 0.0, self._slowest_s * _DECAY)
             self._asked_at = math.inf
         if self._asked_at == math.inf:
             self.stalled = False
@@ -85,9 +85,9 @@ class Silence:
 
 
 class SilenceWatch:
-    """Calls `look` five times a second, with the time and for how long this process has not run just before.
+    """Calls `look` five times a second with the current time and the length of any preceding process pause.
 
-    Its timer runs before any task that a late loop has to catch up with, so these know of a pause already.
+    After a pause, this timer runs before the delayed tasks, so they can take the pause into account.
     """
 
     def __init__(self, look: Callable[[float, float], None]) -> None:
@@ -95,12 +95,12 @@ class SilenceWatch:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, context: contextvars.Context) -> None:
-        """Begin, in this context, unless it has begun."""
+        """Start the timer in `context`, unless it is already running."""
         if self._timer is None:
             self._wait(asyncio.get_running_loop(), context)
 
     def close(self) -> None:
-        """End it."""
+        """Stop the timer."""
         if self._timer is not None:
             self._timer.cancel()
 

@@ -1,4 +1,4 @@
-"""Statistics of calls whose replies are streams: they are in flight until the last item."""
+"""Statistics for server-streaming calls, which count as in flight until their last item."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from rpcfw.balancer.statistics import Statistics
 from rpcfw.breaker import Breaker
 
 Passed = tuple[tuple[Breaker, int], ...]
-"""The breakers that let a call through, each with its ticket."""
+"""The breakers that admitted a call, each with its ticket."""
 
 
 class StreamObserver(Protocol):
-    """What is told how the calls went."""
+    """The part of a node that records the outcome of streaming calls."""
 
     now: Callable[[], float]
     statistics: Statistics
 
     def counted_from(self, begun: float, now: float) -> float:
-        """The begin of a call that has ended now, moved where its latency should not count."""
+        """Return the start time to use for a call's latency, adjusted if the real latency should be ignored."""
         ...
 
     def count_failure(self, now: float, latency_s: float) -> None:
@@ -28,9 +28,9 @@ class StreamObserver(Protocol):
 
 
 class StreamedCall:
-    """A reply that is a stream, as its node sees it: it counts as in flight until its end.
+    """Tracks a streamed reply for its node. The call counts as in flight until the stream ends.
 
-    Breakers are told when it has begun. For the node, its end counts too, and how long it lasted does not.
+    Breakers are updated at the first item. The node also records how the stream ended, but not how long it lasted.
     """
 
     def __init__(
@@ -44,10 +44,10 @@ class StreamedCall:
         self._judge = judge
         self._breakers = breakers
         self._begun = begun
-        self._latency_s = -1.0  # until the first item
+        self._latency_s = -1.0  # time to the first item
 
     def began(self, failed: bool | None = False) -> None:
-        """Its first item came, or it ended before."""
+        """Record the first item, or the end of a stream that had no items."""
         now = self._node.now()
         if failed is False:
             self._latency_s = now - self._node.counted_from(self._begun, now)
@@ -56,7 +56,7 @@ class StreamedCall:
         self._breakers = ()
 
     def ended(self, error: BaseException | None) -> None:
-        """It has ended. That is a success also where its caller has closed it early."""
+        """Record the end of the stream. A stream that the caller closed early counts as a success."""
         failed = None if isinstance(error, GeneratorExit) else error is not None and self._judge(error)
         if self._latency_s < 0:
             self.began(failed)

@@ -1,4 +1,4 @@
-"""What every call passes, in plain Python and compiled; `choice` decides which of the two runs."""
+"""The per-call hot path, in pure Python and in C. `choice` selects the implementation."""
 
 from rpcfw._core.speedups.choice import (
     FORM,

@@ -1,7 +1,7 @@
-/* The way of a client's plain call from its stub to its connection.
+/* The client's fast path for unary calls, from the stub to the connection.
 
-Each type here is the base of a Python class, or stands in for a function of one, and leaves to it what is unusual: the
-first calls, streams, retries, observers that want to be told. */
+Each type here is the base of a Python class or replaces one of its functions. Python handles the less common cases: a
+stub's first calls, streams, retries, and observers that need notifications. */
 
 #include "objects.h"
 #include <math.h>
@@ -15,7 +15,7 @@ NAMES(DECLARE)
 static PyObject *make_call, *unary, *current_call, *serving, *call_connection; /* see `set_up` */
 static PyObject *get_running_loop, *forever;
 
-/* ------------------------------------------------------------------------------------------------ counts */
+/* Counters */
 
 typedef struct {
     PyObject_HEAD
@@ -29,7 +29,7 @@ static PyMemberDef untold_members[] = {
 
 COUNTING("calls", PendingDeposits, untold, NULL);
 
-/* ------------------------------------------------------------------------------------------------ connections */
+/* Connections */
 
 typedef struct {
     PyObject_HEAD
@@ -52,7 +52,7 @@ static PyTypeObject Pool_Type = {
     .tp_members = pool_members,
 };
 
-/* ------------------------------------------------------------------------------------------------ nodes */
+/* Nodes */
 
 #define FIGURES(X) \
     X(in_flight) X(successes) X(consecutive_failures) X(total_s) X(peak_s) X(seen_at) X(decay_s) X(_bucket_ends)
@@ -109,22 +109,22 @@ static PyObject *record_success(PyObject *Py_UNUSED(module), PyObject *const *ar
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 
-/* ------------------------------------------------------------------------------------------------ retries */
+/* Retries */
 
-/* The handler of a `Retry`, for the first attempt at a plain call. */
+/* The handler of a `Retry`, which makes the first attempt of a unary call. */
 typedef struct {
     PyObject_HEAD
     vectorcallfunc vectorcall;
     PyObject *attempt, *recover, *otherwise;
-    Pool *pool; /* whose `attempt` this is, if it is one's */
+    Pool *pool; /* the pool that owns `attempt`, if any */
     PendingDeposits *budget;
-    char observed; /* only for calls that nobody looks at */
+    char observed; /* if set, only unobserved calls may go directly to the pool */
     Py_ssize_t told_together;
 } Retrying;
 
 HOLDS(Retrying, retrying, attempt, budget)
 
-/* Whether a call without observers goes to a connection at once, as most do. */
+/* Return whether an unobserved call can go directly to a connection, which is the common case. */
 static int retrying_is_direct(Retrying *self) {
     return self->budget->untold + 1 < self->told_together && self->pool != NULL && self->pool->sole != NULL &&
            self->pool->sole != Py_None;
@@ -140,7 +140,7 @@ static PyObject *retrying_call(PyObject *callable, PyObject *const *arguments, s
     PyObject *kind = method == NULL ? NULL : PyObject_GetAttr(method, str_kind);
     Py_XDECREF(method);
     if (kind == NULL) return NULL;
-    Py_DECREF(kind); /* an enum keeps its members */
+    Py_DECREF(kind); /* safe, because the enum keeps its members alive */
     if (kind != unary) return PyObject_Vectorcall(self->otherwise, arguments, flags, names);
     int goes_direct = retrying_is_direct(self);
     self->budget->untold++;
@@ -186,7 +186,7 @@ static int retrying_init(Retrying *self, PyObject *args, PyObject *keywords) {
     return 0;
 }
 
-/* To a middleware it is the function that the plain core gives, with its name and other attributes. */
+/* Forward attribute lookups to the pure Python handler, so that middleware sees its name and other attributes. */
 static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
     PyObject *found = PyObject_GenericGetAttr((PyObject *)self, name);
     if (found != NULL || self->otherwise == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return found;
@@ -196,7 +196,7 @@ static PyObject *retrying_getattro(Retrying *self, PyObject *name) {
 
 static PyTypeObject Retrying_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.calls.Retrying",
-    .tp_doc = "Makes the first attempt at a plain call, and leaves others to Python.",
+    .tp_doc = "Makes the first attempt of a unary call, and passes other calls to Python.",
     COLLECTED(Retrying, retrying),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_HAVE_VECTORCALL,
     .tp_new = PyType_GenericNew,
@@ -206,7 +206,7 @@ static PyTypeObject Retrying_Type = {
     .tp_call = PyVectorcall_Call,
 };
 
-/* ------------------------------------------------------------------------------------------------ observers */
+/* Observers */
 
 /* The top handler of a client whose only observer counts calls. Stubs bypass it for most unary calls. */
 typedef struct {
@@ -248,7 +248,7 @@ static PyTypeObject Choice_Type = {
     .tp_call = PyVectorcall_Call,
 };
 
-/* ------------------------------------------------------------------------------------------------ stubs */
+/* Stubs */
 
 typedef struct {
     PyObject_HEAD
@@ -259,7 +259,7 @@ typedef struct {
 HOLDS(Stub, stub, client, route)
 
 #if PY_VERSION_HEX < 0x030C0000
-/* Whether a method says True; -1 for an error. */
+/* Return whether a method returns true, or -1 on error. */
 static int says_true(PyObject *self, PyObject *name) {
     PyObject *answer = call_method(self, name);
     if (answer == NULL) return -1;
@@ -269,7 +269,7 @@ static int says_true(PyObject *self, PyObject *name) {
 }
 #endif
 
-/* Whether this code runs on the stub's loop, as `running_loop.py` finds out; -1 for an error. */
+/* Return whether this code runs on the stub's loop, or -1 on error. Mirrors `running_loop.py`. */
 static int runs_here(Stub *self) {
     if (self->loop == NULL || self->loop == Py_None) return 0;
 #if PY_VERSION_HEX < 0x030C0000
@@ -283,7 +283,7 @@ static int runs_here(Stub *self) {
 #endif
 }
 
-/* The deadline of a call with this timeout, or that of the call which this code serves, if that is earlier. */
+/* Return the deadline for this timeout, or the deadline of the call being served if that is earlier. */
 static PyObject *deadline_of(Stub *self, PyObject *timeout_s) {
     PyObject *deadline = forever, *origin = NULL;
     if (timeout_s == Py_None)
@@ -389,7 +389,7 @@ static PyTypeObject Stub_Type = {
     .tp_methods = stub_methods,
 };
 
-/* ------------------------------------------------------------------------------------------------ the module */
+/* Module setup */
 
 static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords) {
     static char *names[] = {"call", "unary", "current_call", "serving", "call_connection", NULL};
@@ -407,15 +407,15 @@ static PyMethodDef functions[] = {
     {"better_of", (PyCFunction)(void (*)(void))better_of, METH_FASTCALL, "See `plain.better_of`."},
     {"record_success", (PyCFunction)(void (*)(void))record_success, METH_FASTCALL, "See `plain.record_success`."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
-     "Give what calls need: their class, the kind of plain ones, the variable and the function that tell which call is "
-     "being served, and what makes a call at a connection."},
+     "Set the Call class, the unary call kind, the variable and the function that return the call "
+     "being served, and the function that makes a call on a connection."},
     {NULL},
 };
 
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "rpcfw._core.speedups.calls",
-    .m_doc = "From a stub to a connection.",
+    .m_doc = "The client's fast path from stub to connection.",
     .m_size = -1,
     .m_methods = functions,
 };

@@ -1,4 +1,4 @@
-"""The tasks in which the compiled core runs handlers: kept for the next one where the last has not waited."""
+"""Reusable tasks in which the compiled core runs handlers. A task is reused if its handler never suspended."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 
 
 class Carrier(asyncio.Task[None]):
-    """A handler's task, as its code sees it.
+    """The task that a handler sees as its current task.
 
-    What is done to it that lasts beyond the handler is noted, and it is not used again.
+    Operations whose effect would outlast the handler mark the task as used, so that it is not reused.
     """
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
@@ -33,7 +33,7 @@ class Carrier(asyncio.Task[None]):
     if sys.version_info >= (3, 12):
 
         def get_context(self) -> Context:
-            """See `asyncio.Task.get_context`: each handler has its own."""
+            """Return the current handler's context. See `asyncio.Task.get_context`."""
             relay: Any = self.get_coro()
             context: Context | None = relay.context
             return super().get_context() if context is None else context
@@ -44,7 +44,7 @@ class Carrier(asyncio.Task[None]):
 
 
 def make_carrier(relay: Any, loop: asyncio.AbstractEventLoop, path: str) -> Carrier:
-    """A task that waits for a handler of this method."""
+    """Create a task that waits for a handler of the method at `path`."""
     if sys.version_info >= (3, 12):
         carrier = Carrier(relay, loop=loop, name=path, eager_start=True)
     else:
@@ -56,16 +56,16 @@ def make_carrier(relay: Any, loop: asyncio.AbstractEventLoop, path: str) -> Carr
 def _current_task() -> asyncio.Task[Any] | None:
     try:
         return asyncio.current_task()
-    except RuntimeError:  # no loop runs
+    except RuntimeError:  # no loop is running
         return None
 
 
 def list_current_task() -> None:
-    """Have `asyncio.all_tasks()` find the current task, be it a carrier whose handler has not waited.
+    """Make `asyncio.all_tasks()` include the current task, even if it is a carrier whose handler has not suspended.
 
-    It asks weak references for the tasks; this is one to whichever task is the current one. To register each carrier
-    for its handler's time would take 0.3 µs of every call. Python 3.14 has no such references, and registering is
-    cheap there, so `requests.h` does that instead.
+    asyncio finds tasks by calling weak references, so this adds a callable that returns the current task. Registering
+    each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes
+    registration cheap, so `requests.h` registers the carriers there instead.
     """
     if sys.version_info < (3, 14):
         name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"

@@ -1,37 +1,37 @@
-/* Requests whose handlers run, and the tasks that carry them. Part of `compiled.c`. */
+/* Running requests and the reusable tasks (carriers) that execute them. Included by `compiled.c`. */
 
 typedef struct {
     PyObject_HEAD
     PyObject *entry, *decode, *function, *handler, *encode, *path;
     PyObject *loop;
-    struct Relay *idle; /* waits for the next handler */
+    struct Relay *idle; /* the carrier for the next handler */
 } Method;
 
 typedef struct {
     PyObject_HEAD
     PyObject *connection, *slow_path, *fallback, *exchanges, *methods, *loop;
     Receiver *session;
-    PyObject *observers, *counters; /* who counts the calls; NULL where nobody does */
-    PyObject *clock;              /* by which they are counted and logged, or None */
-    PyObject *skips_served;       /* whether an observer need not be told of a call; NULL where there is none */
-    PyObject *context;            /* of the connection; each call gets a copy */
+    PyObject *observers, *counters; /* `counters` is NULL if calls are not counted */
+    PyObject *clock;              /* the clock for metrics and logs, or None */
+    PyObject *skips_served;       /* returns whether observers skip a call; NULL without such observers */
+    PyObject *context;            /* the connection's context; each call gets a copy */
     PyObject *task_factory;       /* returns the loop's task factory, or None */
     Counts *counts;
-    PyObject *metadata; /* of the last call that had some */
+    PyObject *metadata; /* cached from the last call that had metadata */
     Py_ssize_t max_streams, max_metadata;
     double last;
     char paused;
 } Requests;
 
-/* A request whose handler runs: the `Call` that it is to others is made when somebody asks for it. */
+/* A request whose handler is running. Its `Call` object is built on first access. */
 typedef struct {
     PyObject_HEAD
     Requests *requests;
     Method *method;
     PyObject *arguments, *metadata, *task, *call;
-    CallCounts *counter; /* where somebody counts */
+    CallCounts *counter; /* NULL if calls are not counted */
     double began, heard_at;
-    Py_ssize_t size; /* of the arguments */
+    Py_ssize_t size; /* the size of the encoded arguments */
     uint32_t stream, ticks;
     char ended;
 } Served;
@@ -46,7 +46,7 @@ static PyTypeObject Served_Type = {
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
 };
 
-/* The `Call`, borrowed. */
+/* Return a borrowed reference to the `Call`, building it if necessary. */
 static PyObject *served_call(Served *self) {
     if (self->call == NULL) {
         PyObject *stream = PyLong_FromUnsignedLong(self->stream), *ticks = PyLong_FromUnsignedLong(self->ticks);
@@ -73,16 +73,17 @@ static PyObject *served_exchange(Served *self) {
     return call == NULL ? NULL : PyObject_GetAttr(call, str_exchange);
 }
 
-/* The coroutine of a carrier: the handler that it has, or the wait for one. It also is what the task waits for then. */
+/* The coroutine of a carrier. It drives the current handler. While idle, it also acts as the future that the task waits
+   on. */
 typedef struct Relay {
     PyObject_HEAD
     PyObject *task, *loop;
-    PyObject *wakeup, *task_context; /* while it is parked */
+    PyObject *wakeup, *task_context; /* set while the task is idle */
     PyObject *awaitable, *context, *yielded;
     Served *served;
     Py_ssize_t weak;
     char blocking, used, retired, at_once, hidden;
-    char runs;   /* its handler, now */
+    char runs;   /* the handler is executing */
     char awaits; /* `yielded` is a future */
 } Relay;
 
@@ -90,12 +91,13 @@ static PyTypeObject Relay_Type;
 
 HOLDS(Relay, relay, task, served)
 
-/* A future is marked while it goes from who awaits it to the task. Where the task's first step is yet to come, others
-   may await the same one until then: it has its mark again when it is handed on. */
+/* asyncio sets `_asyncio_future_blocking` on a future while it passes from the awaiting coroutine to the task. If the
+   task has not run its first step, other coroutines may await the same future in the meantime. So clear the flag here,
+   and restore it in `relay_hand_on`. */
 static int relay_hold(Relay *self) {
     if (self->yielded == Py_None) return 0;
     PyObject *is_marked = PyObject_GetAttr(self->yielded, str__asyncio_future_blocking);
-    if (is_marked == NULL) { /* it is no future, which the task will tell */
+    if (is_marked == NULL) { /* not a future; the task will report that */
         if (!PyErr_ExceptionMatches(PyExc_AttributeError)) return -1;
         PyErr_Clear();
         return 0;
@@ -105,14 +107,14 @@ static int relay_hold(Relay *self) {
     return self->awaits ? PyObject_SetAttr(self->yielded, str__asyncio_future_blocking, Py_False) : 0;
 }
 
-/* Takes over `yielded`. */
+/* Pass a yielded object on to the task. Steals `yielded`. */
 static PyObject *relay_hand_on(Relay *self, PyObject *yielded) {
     if (self->awaits && PyObject_SetAttr(yielded, str__asyncio_future_blocking, Py_True) < 0) Py_CLEAR(yielded);
     self->awaits = 0;
     return yielded;
 }
 
-/* Have the task take its next step now. */
+/* Run the task's next step immediately. */
 static int relay_wake(Relay *self) {
     PyObject *wakeup = self->wakeup, *context = self->task_context;
     self->wakeup = self->task_context = NULL;
@@ -128,7 +130,7 @@ static int relay_wake(Relay *self) {
 
 static int served_end(Served *self, PySendResult status, PyObject *result);
 
-/* What became of a step of the handler. Takes over `result`. If the handler has ended, so does its call. */
+/* Process the result of one handler step, and end the call if the handler has finished. Steals `result`. */
 static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *result, PyObject **to) {
     if (status == PYGEN_NEXT) {
         *to = result;
@@ -137,7 +139,7 @@ static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *re
     Served *served = self->served;
     self->served = NULL;
     Py_CLEAR(self->awaitable);
-    Py_CLEAR(self->task); /* a reference cycle */
+    Py_CLEAR(self->task); /* break a reference cycle */
     self->retired = self->runs = 1;
     int ended = served_end(served, status, result);
     self->runs = 0;
@@ -146,7 +148,7 @@ static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *re
     return ended < 0 ? PYGEN_ERROR : PYGEN_RETURN;
 }
 
-/* As `relay_stepped`, then leave the handler's context. Serializers, observers and logging run before that. */
+/* Call `relay_stepped`, then exit the handler's context, so that serializers, observers and logging run inside it. */
 static PySendResult relay_leave(Relay *self, PySendResult status, PyObject *result, PyObject **to) {
     status = relay_stepped(self, status, result, to);
     if (PyContext_Exit(self->context) < 0) {
@@ -157,7 +159,7 @@ static PySendResult relay_leave(Relay *self, PySendResult status, PyObject *resu
     return status;
 }
 
-/* A handler cannot resume or close itself, whose code may have its task and so this coroutine. */
+/* Reject reentrant use. A handler can reach this coroutine through its task, but must not resume or close it. */
 static int relay_runs(Relay *self) {
     if (self->runs) PyErr_SetString(PyExc_ValueError, "coroutine already executing");
     return self->runs;
@@ -167,7 +169,7 @@ static PySendResult relay_send(Relay *self, PyObject *value, PyObject **to) {
     if (relay_runs(self)) return PYGEN_ERROR;
     if (self->awaitable == NULL) {
         if (self->retired) {
-            Py_CLEAR(self->task); /* a reference cycle */
+            Py_CLEAR(self->task); /* break a reference cycle */
             *to = Py_NewRef(Py_None);
             return PYGEN_RETURN;
         }
@@ -182,7 +184,7 @@ static PySendResult relay_send(Relay *self, PyObject *value, PyObject **to) {
             *to = relay_hand_on(self, yielded);
             return *to == NULL ? PYGEN_ERROR : PYGEN_NEXT;
         }
-        Py_DECREF(yielded); /* the handler has let others have a turn, and they had it */
+        Py_DECREF(yielded); /* the handler yielded to the loop, and an iteration has already passed */
     }
     PyObject *result = NULL;
     if (PyContext_Enter(self->context) < 0) return PYGEN_ERROR;
@@ -218,7 +220,7 @@ static PyObject *relay_throw(Relay *self, PyObject *const *arguments, Py_ssize_t
             PyErr_SetObject((PyObject *)Py_TYPE(error), error);
         return NULL;
     }
-    if (self->yielded != NULL) { /* cancelled before the task knew what the handler waits for */
+    if (self->yielded != NULL) { /* cancelled before the task received the handler's future */
         PyObject *yielded = self->yielded;
         self->yielded = NULL;
         if (yielded != Py_None) {
@@ -263,7 +265,7 @@ static PyObject *relay_close(Relay *self, PyObject *Py_UNUSED(none)) {
     self->runs = 1;
     int status = done(call_method(self->awaitable, str_close));
     self->runs = 0;
-    if (status == 0) PyErr_SetNone(PyExc_GeneratorExit); /* which its caller is told, as of any other end */
+    if (status == 0) PyErr_SetNone(PyExc_GeneratorExit); /* reported to the caller like any other failure */
     PyObject *ended = NULL;
     relay_stepped(self, PYGEN_ERROR, NULL, &ended);
     Py_CLEAR(self->context);
@@ -273,7 +275,7 @@ static PyObject *relay_close(Relay *self, PyObject *Py_UNUSED(none)) {
 static PyObject *relay_await(PyObject *self) { return Py_NewRef(self); }
 static PyObject *relay_next(Relay *self) { return relay_send_method(self, Py_None); }
 
-/* As a future: the task waits for its next handler. */
+/* Implement the future protocol, so that an idle task can wait for its next handler. */
 
 static PyObject *relay_add_done_callback(Relay *self, PyObject *args, PyObject *keywords) {
     static char *names[] = {"callback", "context", NULL};
@@ -288,7 +290,7 @@ static PyObject *relay_add_done_callback(Relay *self, PyObject *args, PyObject *
 static PyObject *relay_get_loop(Relay *self, PyObject *Py_UNUSED(none)) { return Py_NewRef(self->loop); }
 static PyObject *relay_result(Relay *Py_UNUSED(self), PyObject *Py_UNUSED(none)) { Py_RETURN_NONE; }
 static PyObject *relay_cancel(Relay *self, PyObject *Py_UNUSED(args), PyObject *Py_UNUSED(keywords)) {
-    self->used = 1; /* the task will throw it at its next step */
+    self->used = 1; /* the task raises CancelledError at its next step */
     Py_RETURN_FALSE;
 }
 
@@ -296,7 +298,7 @@ static PyObject *relay_getattro(PyObject *self, PyObject *name) {
     PyObject *value = PyObject_GenericGetAttr(self, name);
     PyObject *awaitable = ((Relay *)self)->awaitable;
     if (value != NULL || awaitable == NULL || !PyErr_ExceptionMatches(PyExc_AttributeError)) return value;
-    PyErr_Clear(); /* who prints a task wants to see its handler */
+    PyErr_Clear(); /* delegate, so that the task's repr shows the handler */
     return PyObject_GetAttr(awaitable, name);
 }
 
@@ -305,8 +307,8 @@ static PyObject *relay_suspended(Relay *self, void *Py_UNUSED(closure)) { return
 
 static PyMemberDef relay_members[] = {
     {"_asyncio_future_blocking", T_BOOL, offsetof(Relay, blocking), 0, NULL},
-    {"context", T_OBJECT, offsetof(Relay, context), READONLY, "Of the handler, or None."},
-    {"used", T_BOOL, offsetof(Relay, used), 0, "Whether somebody has done something to the task that lasts."},
+    {"context", T_OBJECT, offsetof(Relay, context), READONLY, "The handler's context, or None."},
+    {"used", T_BOOL, offsetof(Relay, used), 0, "Whether the task was modified and cannot be reused."},
     {NULL},
 };
 
@@ -331,7 +333,7 @@ static PyAsyncMethods relay_async = {.am_await = relay_await, .am_send = (sendfu
 
 static PyTypeObject Relay_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Relay",
-    .tp_doc = "What a carrier runs.",
+    .tp_doc = "The coroutine of a carrier task.",
     COLLECTED(Relay, relay),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_as_async = &relay_async,
@@ -351,7 +353,7 @@ static Py_ssize_t weak_references(PyObject *object) {
     return result;
 }
 
-/* Whether a handler has left something in its task, or kept it. `references` are those to the task before it ran. */
+/* Return whether a handler modified its task or kept a reference to it. `references` is the count before it ran. */
 static int relay_is_used(Relay *self, PyObject *task, Py_ssize_t references) {
     if (self->used || Py_REFCNT(task) != references) return 1;
     Py_ssize_t weak = weak_references(task);

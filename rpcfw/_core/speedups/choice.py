@@ -1,8 +1,8 @@
-"""Which form of the core runs, the plain one or the compiled one.
+"""Selects the pure Python core or the compiled core.
 
-``RPCFW_CORE=plain`` or ``RPCFW_CORE=compiled`` in the environment asks for one. Otherwise the compiled one runs where
-it was built. This is no part of `rpcfw._core.speedups` itself, where the import of a compiled module would replace the
-name that says whether it runs.
+Set ``RPCFW_CORE=plain`` or ``RPCFW_CORE=compiled`` to force one. By default, the compiled core is used if it was built.
+This code is not in the package's `__init__`, because importing a compiled submodule would overwrite the variable of the
+same name there.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ if TYPE_CHECKING:
     )
 
 _ABI_VERSION = 18
-"""Counts what Python and the compiled core expect of each other, as in `compiled.c`.
+"""The version of the interface between Python and C. It must match `compiled.c`.
 
-An editable installation keeps a core that was built from an older source."""
+The check is needed because an editable installation keeps a core that was built from older source.
+"""
 
 
 def _compiled(name: str = "compiled") -> Any:
@@ -45,25 +46,26 @@ def _compiled(name: str = "compiled") -> Any:
     try:
         module = importlib.import_module(f"rpcfw._core.speedups.{name}")
         if name == "compiled" and getattr(module, "ABI_VERSION", 0) != _ABI_VERSION:
-            raise ImportError("it was built from another version: install rpcfw again")
+            raise ImportError("it was built from another version: reinstall rpcfw")
         return module
-    except (ImportError, AttributeError) as error:  # a new Python's asyncio may lack what it needs
+    # A newer asyncio may lack the internals that the core uses.
+    except (ImportError, AttributeError) as error:
         if wanted:
             raise ImportError(
                 f"RPCFW_CORE=compiled in the environment, and this installation has no compiled core ({error}): "
-                "install rpcfw where there is a C compiler"
+                "reinstall rpcfw with a C compiler available"
             ) from error
         return None
 
 
 compiled = _compiled()
-"""The compiled form, or None where the plain one runs."""
+"""The compiled core, or None if the pure Python core is used."""
 records = None if compiled is None else _compiled("records")
 """The compiled decoder of dataclasses and pydantic models, or None."""
 calls = None if compiled is None else _compiled("calls")
-"""The compiled way of a call from its stub to its connection, or None."""
+"""The compiled client path from stub to connection, or None."""
 futures = None if compiled is None else _compiled("futures")
-"""The compiled futures of calls, or None."""
+"""The compiled futures for unary calls, or None."""
 FORM = "plain" if compiled is None else "compiled"
 
 if not TYPE_CHECKING:

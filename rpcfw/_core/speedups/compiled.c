@@ -1,20 +1,20 @@
-/* The compiled form of what every call passes: frames split, requests run, replies matched, frames joined into writes.
+/* The per-call hot path in C: splitting frames, running requests, matching replies and batching writes.
 
-Each type here stands in for plain Python in `plain.py` beside it. It does what is usual, and hands all else to the same
-Python code as the plain form: large messages, streams, errors, limits. So each rule stands once.
+The types here replace pure Python code, mostly from `plain.py`. They handle the common cases, and pass large messages,
+streams, errors and exceeded limits to the same Python code that the pure Python core uses.
 
-A handler that does not wait needs no task made for it. It runs as a `Carrier`, a task that is kept for the next one:
-that is the current task meanwhile. When a handler waits, its carrier goes on with it, and is a task like any other. */
+A handler that never suspends does not need a new task. It runs in a `Carrier`, a reusable task that is the current task
+while the handler runs. If the handler suspends, its carrier stays with it and becomes an ordinary task. */
 
 #include "objects.h"
 
 #define ABI_VERSION 18 /* Must match choice.py. Increment both when the interface between Python and C changes. */
 #define HEADER_BYTES 16
-#define DIRECT_BYTES 4096 /* as in rpcfw/_protocols/native/wire/reader.py */
+#define DIRECT_BYTES 4096 /* must match plain.py */
 #define COPIED_BYTES (16 * 1024)
 #define HELD_BYTES (64 * 1024)
 #define MAX_BATCH 32
-#define PARTS 2 /* of a frame: header and body */
+#define PARTS 2 /* queue entries per frame: header and body */
 #define KNOWN_METADATA_BYTES 4096
 #define METADATA_HEAD_BYTES 4 /* as in rpcfw/_protocols/native/wire/frames.py */
 
@@ -33,7 +33,8 @@ static PyObject *call_type;
 #define CALL_FIELD(call, field) (*(PyObject **)((char *)(call) + call_offsets[field])) /* borrowed */
 
 #define NAMES(X) \
-    X(_asyncio_future_blocking) X(_begin_direct) X(call_of) X(conclude) X(_end_turn) X(register_suspended) X(_greet) X(_metadata_head) X(_rest) \
+    X(_asyncio_future_blocking) X(_begin_direct) X(call_of) X(conclude) X(_end_turn) \
+    X(register_suspended) X(_greet) X(_metadata_head) X(_rest) \
     X(_look_after_read) X(_too_long) X(_within) X(alone) X(args) \
     X(call_soon) X(cancel) X(close) X(context) \
     X(decode_result) X(decode_small) X(done) X(encode_call) X(task) X(exchange) X(expect) X(fail) X(heard) X(held) \
@@ -71,7 +72,7 @@ static PyObject *serving(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(none))
     if (PyContextVar_Get(current_call, Py_None, &value) < 0) return NULL;
     if (Py_TYPE(value) != &Served_Type) return value;
     PyObject *call = Py_XNewRef(served_call((Served *)value));
-    if (call != NULL && ((Served *)value)->ended) { /* by somebody whom the handler has left running */
+    if (call != NULL && ((Served *)value)->ended) { /* accessed by code that outlived the handler */
         PyObject *exchange = PyObject_GetAttr(call, str_exchange);
         if (exchange == NULL || PyObject_SetAttr(exchange, str_task, Py_None) < 0) Py_CLEAR(call);
         Py_XDECREF(exchange);
@@ -99,7 +100,7 @@ static PyObject *set_up(PyObject *Py_UNUSED(module), PyObject *args, PyObject *k
 }
 
 static PyMethodDef functions[] = {
-    {"serving", serving, METH_NOARGS, "The call that this code is serving, or None outside a handler."},
+    {"serving", serving, METH_NOARGS, "Return the call that this code is serving, or None outside a handler."},
     {"set_up", (PyCFunction)(void (*)(void))set_up, METH_VARARGS | METH_KEYWORDS,
      "Pass the class of calls, the variable with the current call, and the factory of carriers."},
     {NULL},
@@ -108,7 +109,7 @@ static PyMethodDef functions[] = {
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "rpcfw._core.speedups.compiled",
-    .m_doc = "The compiled form of `plain`.",
+    .m_doc = "The C implementation of `plain`.",
     .m_size = -1,
     .m_methods = functions,
 };

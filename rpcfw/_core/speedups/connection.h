@@ -1,8 +1,8 @@
-/* What the other parts share: who reads and writes at a connection, and what is counted. Part of `compiled.c`. */
+/* Shared types: a connection's reader and writer, and the call counters. Included by `compiled.c`. */
 
 typedef struct Splitter Splitter;
 
-/* The base of a `Session`. */
+/* The base class of `Session`. */
 typedef struct {
     PyObject_HEAD
     PyObject *loop, *resources, *poller, *handlers;
@@ -15,10 +15,10 @@ typedef struct {
 
 static PyTypeObject Receiver_Type;
 
-/* Who writes for this session, borrowed. */
+/* Return a borrowed reference to a session's writer. */
 static WriteBatcher *writer_of(PyObject *session) {
     WriteBatcher *writer = PyObject_TypeCheck(session, &Receiver_Type) ? ((Receiver *)session)->writer : NULL;
-    if (writer == NULL) PyErr_SetString(PyExc_AttributeError, "the session is none, or has no link yet");
+    if (writer == NULL) PyErr_SetString(PyExc_AttributeError, "the session is invalid or has no link yet");
     return writer;
 }
 
@@ -42,7 +42,7 @@ typedef struct {
     double quick_s, quick_limit_s;
 } CallCounts;
 
-/* Count a result. Returns whether that was all there is to do. */
+/* Count a result. Returns 0 if the call was slow, in which case the caller must record its duration. */
 static int count_reply(CallCounts *self, double took_s, Py_ssize_t size) {
     self->reply_bytes += size;
     if (took_s > self->quick_limit_s) return 0;

@@ -1,33 +1,33 @@
-/* Futures of plain calls, for the connection that makes them and the one task that awaits each.
+/* Lightweight futures for unary calls. Each is resolved by its connection and awaited by one task.
 
-All that one read settles are woken by one callback of the loop. Those of asyncio take one each, which costs a call more
-than to send its request. */
+All futures resolved by one read are woken by a single loop callback. asyncio's futures need one callback each, which
+costs more than sending the request. */
 
 #include "objects.h"
 
 enum { PENDING, RETURNED, FAILED, CANCELLED };
 
 static PyObject *cancelled_error, *invalid_state_error;
-static PyObject *of_asyncio, *nest_patched; /* the module's variables, and the name of the one that nest_asyncio sets */
+static PyObject *of_asyncio, *nest_patched; /* asyncio's module dict, and the key that nest_asyncio sets in it */
 
 typedef struct {
     PyObject_HEAD
     PyObject *loop, *call_soon, *wake;
-    PyObject *settled; /* futures whose tasks are to be woken */
-    PyObject *returned; /* one of asyncio that has a result: a task finds out soonest from such a one that it may go on */
+    PyObject *settled; /* futures whose tasks must be woken */
+    PyObject *returned; /* a finished asyncio future; passing it to a task's wakeup is the fastest way to resume */
 } Futures;
 
 typedef struct {
     PyObject_HEAD
     Futures *futures;
-    PyObject *wakeup, *context; /* of the task that waits */
-    PyObject *value;            /* the result, the exception, or the message of the cancellation */
+    PyObject *wakeup, *context; /* the waiting task's callback and context */
+    PyObject *value;            /* the result, the exception, or the cancellation message */
     char state, blocking;
 } Future;
 
 static PyTypeObject Future_Type;
 
-/* ------------------------------------------------------------------------------------------------ one call's */
+/* Future: one per call */
 
 HOLDS(Future, future, futures, value)
 
@@ -42,20 +42,20 @@ static PyObject *futures_create(Futures *self, PyObject *Py_UNUSED(none)) {
     return (PyObject *)future;
 }
 
-/* Have the loop call `_wake` soon. */
+/* Schedule `_wake` on the loop. */
 static int futures_schedule(Futures *self) {
     PyObject *handle = PyObject_CallOneArg(self->call_soon, self->wake);
     Py_XDECREF(handle);
     return handle == NULL ? -1 : 0;
 }
 
-/* Have the loop wake the task soon. */
+/* Schedule the waiting task to be woken. */
 static int future_wake(Future *self) {
     PyObject *settled = self->futures->settled;
-    if (self->wakeup == NULL) return 0; /* nobody awaits it yet, or any more */
+    if (self->wakeup == NULL) return 0; /* no task is waiting */
     if (PyList_Append(settled, (PyObject *)self) < 0) return -1;
     if (PyList_GET_SIZE(settled) > 1) return 0;
-    if (futures_schedule(self->futures) < 0) { /* as from another thread in debug mode: the next one schedules again */
+    if (futures_schedule(self->futures) < 0) { /* e.g. from another thread in debug mode; the next future retries */
         PyObject *type, *error, *traceback;
         PyErr_Fetch(&type, &error, &traceback);
         Py_CLEAR(self->wakeup);
@@ -98,7 +98,7 @@ static PyObject *future_cancel(Future *self, PyObject *args, PyObject *keywords)
     Py_RETURN_TRUE;
 }
 
-/* The result, or the exception set. */
+/* Return the result, or set the exception and return NULL. */
 static PyObject *future_result(Future *self, PyObject *Py_UNUSED(none)) {
     if (self->state == RETURNED) return Py_NewRef(self->value);
     if (self->state == FAILED)
@@ -132,7 +132,7 @@ static PyObject *future_add_done_callback(Future *self, PyObject *const *args, P
     Py_RETURN_NONE;
 }
 
-/* As an iterator, which `await` makes of it: it gives itself to the task, and then its result. */
+/* The iterator protocol for `await`: yield the future to the task, then return its result. */
 
 static PyObject *future_await(PyObject *self) { return Py_NewRef(self); }
 
@@ -149,7 +149,7 @@ static PySendResult future_send(Future *self, PyObject *Py_UNUSED(value), PyObje
 static PyObject *future_next(Future *self) {
     PyObject *result = NULL;
     if (future_send(self, Py_None, &result) != PYGEN_RETURN) return result;
-    if (PyTuple_Check(result) || PyExceptionInstance_Check(result)) { /* it would be taken for the arguments */
+    if (PyTuple_Check(result) || PyExceptionInstance_Check(result)) { /* PyErr_SetObject would misinterpret it */
         PyObject *stop = PyObject_CallOneArg(PyExc_StopIteration, result);
         if (stop != NULL) PyErr_SetObject(PyExc_StopIteration, stop);
         Py_XDECREF(stop);
@@ -198,7 +198,7 @@ static PyAsyncMethods future_async = {.am_await = future_await, .am_send = (send
 
 static PyTypeObject Future_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.futures.Future",
-    .tp_doc = "The outcome of a plain call: what `asyncio.Future` does for the one task that awaits it.",
+    .tp_doc = "A minimal `asyncio.Future` for a unary call, which one task can await.",
     COLLECTED(Future, future),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_as_async = &future_async,
@@ -208,7 +208,7 @@ static PyTypeObject Future_Type = {
     .tp_methods = future_methods,
 };
 
-/* ------------------------------------------------------------------------------------------------ a connection's */
+/* Futures: one factory per connection */
 
 HOLDS(Futures, futures, loop, returned)
 
@@ -250,7 +250,7 @@ static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
     Py_ssize_t count = PyList_GET_SIZE(settled);
     int may_nest = count > 1 ? PyDict_Contains(of_asyncio, nest_patched) : 0;
     if (may_nest < 0) return NULL;
-    /* nest_asyncio lets a task run the loop until another one ends, which may be the next here: one at a time, then */
+    /* With nest_asyncio, a task may run the loop until the next task in this list ends, so wake one at a time. */
     if ((next = may_nest ? PyList_GetSlice(settled, 1, count) : PyList_New(0)) == NULL) return NULL;
     self->settled = next;
     if (may_nest) {
@@ -259,7 +259,7 @@ static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
     }
     for (Py_ssize_t i = 0; i < count; i++) {
         if (wake((Future *)PyList_GET_ITEM(settled, i)) == 0) continue;
-        PyObject *type, *error, *traceback; /* such as a KeyboardInterrupt: the others are woken later */
+        PyObject *type, *error, *traceback; /* e.g. KeyboardInterrupt; the other tasks are woken later */
         PyErr_Fetch(&type, &error, &traceback);
         for (i++; i < count; i++)
             if (future_wake((Future *)PyList_GET_ITEM(settled, i)) < 0) PyErr_WriteUnraisable((PyObject *)self);
@@ -272,14 +272,14 @@ static PyObject *futures_wake(Futures *self, PyObject *Py_UNUSED(none)) {
 }
 
 static PyMethodDef futures_methods[] = {
-    {"create", (PyCFunction)futures_create, METH_NOARGS, "A future for a call that begins."},
+    {"create", (PyCFunction)futures_create, METH_NOARGS, "Create the future for a new call."},
     {"_wake", (PyCFunction)futures_wake, METH_NOARGS, NULL},
     {NULL},
 };
 
 static PyTypeObject Futures_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.futures.Futures",
-    .tp_doc = "Makes the futures of a connection's plain calls.",
+    .tp_doc = "Creates the futures for a connection's unary calls.",
     COLLECTED(Futures, futures),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,
@@ -290,7 +290,7 @@ static PyTypeObject Futures_Type = {
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "rpcfw._core.speedups.futures",
-    .m_doc = "Futures of plain calls.",
+    .m_doc = "Futures for unary calls.",
     .m_size = -1,
 };
 

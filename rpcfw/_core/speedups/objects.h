@@ -1,4 +1,4 @@
-/* What the types of the compiled core have in common. */
+/* Macros and functions shared by the types of the compiled core. */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -7,7 +7,7 @@
 #include <string.h>
 #include <structmember.h>
 
-/* The functions that the collector needs of a type. All objects that it holds stand in its fields from `first` to `last`. */
+/* Define the garbage collector functions of a type whose object references are the fields `first` to `last`. */
 #define HOLDS(Type, type, first, last)                                                                                  \
     static int type##_traverse(Type *self, visitproc visit, void *arg) {                                                \
         for (PyObject **each = (PyObject **)&self->first; each <= (PyObject **)&self->last; each++) Py_VISIT(*each);    \
@@ -23,12 +23,12 @@
         Py_TYPE(self)->tp_free((PyObject *)self);                                                                       \
     }
 
-/* Their places in such a type. */
+/* The type slots for the functions defined by HOLDS. */
 #define COLLECTED(Type, type)                                                                                           \
     .tp_basicsize = sizeof(Type), .tp_dealloc = (destructor)type##_dealloc, .tp_traverse = (traverseproc)type##_traverse, \
     .tp_clear = (inquiry)type##_clear
 
-/* A type that holds numbers only, for a Python class to derive from. */
+/* Define a base type for a Python class that holds only numbers. */
 #define COUNTING(module, Type, type, methods)                                                                          \
     static PyTypeObject Type##_Type = {                                                                                \
         PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups." module "." #Type, .tp_doc = "See `plain." #Type "`.",   \
@@ -44,13 +44,13 @@ static inline PyObject *call_method1(PyObject *self, PyObject *name, PyObject *a
     return PyObject_VectorcallMethod(name, arguments, 2 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
 }
 
-static inline int done(PyObject *result) { /* for calls whose result is of no interest */
+static inline int done(PyObject *result) { /* discard a call's result; -1 on error */
     if (result == NULL) return -1;
     Py_DECREF(result);
     return 0;
 }
 
-/* The exception that was raised, with its traceback: it is raised no more. */
+/* Clear the current exception and return it with its traceback attached. */
 static inline PyObject *caught(void) {
     PyObject *type, *error, *traceback;
     PyErr_Fetch(&type, &error, &traceback);

@@ -12,36 +12,36 @@ from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any, Final, Protocol
 
-# of the frames, which rpcfw/_protocols/native/wire/frames.py describes
+# Frame constants. See rpcfw/_protocols/native/wire/frames.py.
 HEADER: Final = struct.Struct("<IBBHII")
 REPLY: Final = 2
 CHUNK: Final = 9
 END: Final = 0x01
 
 DIRECT_BYTES = 4096
-"""An incomplete frame of at least this size is read straight into a buffer of its own."""
+"""An incomplete frame of at least this size is read directly into its own buffer."""
 MAX_BATCH = 32
-"""The largest number of frames that wait for one write."""
+"""The maximum number of frames in one batch."""
 PARTS = 2
-"""A frame waits as a header and a body: to join all parts of a write takes less time than to join these two first."""
+"""The number of queue entries per frame: header and body. Joining them only at write time is faster."""
 _pack = HEADER.pack
 pack_reply = struct.Struct("<IIQ").pack
-"""The same header in three numbers, which take less time than six: length, type with flags, stream."""
+"""Packs a reply header from three numbers, which is faster than six: length, type with flags, and stream ID."""
 PLAIN_REPLY = REPLY | END << 8
 
 Header = tuple[int, int, int, int, int, int]
 OnFrame = Callable[[int, int, int, int, bytes | memoryview], None]
-"""Takes flags, method id, stream id, the last header field and the body of one frame."""
+"""A frame handler. Takes the flags, method ID, stream ID, extra field and body."""
 
 
 class OnFrames(Protocol):
-    """Who takes the frames of each type: a list of 256 functions, one for each value of the type's byte."""
+    """The frame handlers, indexed by frame type. Usually a list of 256 functions."""
 
     def __getitem__(self, kind: int, /) -> OnFrame: ...
 
 
 class Counts:
-    """Handlers: how many run, have ended, and may run."""
+    """Handler counters: the number running, the number finished, and the concurrency limit."""
 
     __slots__ = ("max_running", "running", "served")
 
@@ -51,10 +51,10 @@ class Counts:
 
 
 class CallCounts:
-    """What is counted of a method's plain calls; `CallCounter` has the details.
+    """The counters for a method's unary calls. See `CallCounter` for details.
 
     Attributes:
-        quick_limit_s: a call that takes longer is more than counted.
+        quick_limit_s: the maximum duration of a quick call. Slower calls are recorded individually.
     """
 
     __slots__ = ("begun", "quick", "quick_limit_s", "quick_s", "reply_bytes", "request_bytes")
@@ -77,7 +77,7 @@ class CallCounts:
 
 
 class Splitter:
-    """Splits what was read into frames."""
+    """Splits received bytes into frames."""
 
     _rest: bytes
     _assemblies: dict[int, Any]
@@ -86,22 +86,23 @@ class Splitter:
     """The beginning of `_scratch`."""
     _body: memoryview | None
     _after_large: bool
-    """Whether a large message has just ended, as another one may follow: then only its beginning is read to `_peek`."""
+    """Whether a large message has just ended. Another may follow, so the next read is limited to `_peek`."""
     _closed: bool
     _greeted: bool
     max_frame_bytes: int
 
     def _split(self, data: bytes, handlers: OnFrames) -> int:
-        """Give each whole frame to its handler, and keep the rest. Returns how many there were."""
+        """Pass each complete frame to its handler and buffer the rest. Returns the number of frames."""
         position, frames, unpack = 0, 0, HEADER.unpack_from
         size, limit, assemblies = len(data), self.max_frame_bytes, self._assemblies
         header_bytes = HEADER.size
         last = size - header_bytes
-        surely_fine = size if size <= limit else 0  # a frame that ends before this is whole, and not too long
+        # Frames that end before this are complete and within the limit.
+        surely_fine = size if size <= limit else 0
         if not self._greeted:
             self._greet(data)
         while True:
-            # a comparison and a jump: one instruction here, two at the end of a loop
+            # Testing here takes one instruction, while a loop condition would take two.
             if position > last:
                 break
             length, kind, flags, method, stream, extra = unpack(data, position)
@@ -124,33 +125,33 @@ class Splitter:
             else:
                 handlers[kind](flags, method, stream, extra, data[start:position])
                 frames += 1
-            if self._closed:  # by a handler
+            if self._closed:  # closed by a handler
                 return frames
         self._rest = data[position:]
         return frames
 
     def _greet(self, data: bytes) -> None:
-        """Check the first bytes."""
+        """Check the peer's first bytes."""
         raise NotImplementedError
 
     def _too_long(self, length: int) -> None:
-        """Refuse a frame."""
+        """Reject an oversized frame."""
         raise NotImplementedError
 
     def _begin_direct(self, header: Header, first: memoryview) -> None:
-        """Have the rest of a frame read to where its body belongs."""
+        """Start reading the rest of a frame directly into its final buffer."""
         raise NotImplementedError
 
     def _within(self, header: Header, body: bytes, handlers: OnFrames) -> int:
-        """Take a whole frame that is a chunk, or comes while messages arrive in chunks."""
+        """Handle a complete frame that is a chunk, or that arrives while chunked messages are in progress."""
         raise NotImplementedError
 
 
 class PollPause:
-    """The part of a `BusyPoller` that each write and read passes while it does not poll.
+    """The part of a `BusyPoller` that each read and write checks while polling is paused.
 
     Attributes:
-        left: the number of writes until it considers polling again.
+        left: the number of writes until polling is considered again.
     """
 
     __slots__ = ("left",)
@@ -159,19 +160,19 @@ class PollPause:
 
 
 class Receiver:
-    """Takes what the link brings, as an `asyncio.BufferedProtocol`.
+    """The receiving side of an `asyncio.BufferedProtocol`.
 
     Attributes:
-        heard_at: when the peer last said anything, by the loop's clock.
-        closed: nothing is taken any more.
-        writer: sends what follows from it.
+        heard_at: the loop time at which data was last received.
+        closed: whether the session has closed. Further data is ignored.
+        writer: the connection's frame writer.
     """
 
     __slots__ = ("_frame_bytes", "_handlers", "_loop", "_poller", "_reader", "_resources", "closed", "heard_at",
                  "writer")  # fmt: skip
 
     _frame_bytes: int
-    """As the last read brought them: tells how many frames the next one brings."""
+    """The average frame size of the last read, used to estimate the number of frames in the next."""
     _handlers: list[OnFrame]
     _loop: Any
     _poller: Any
@@ -182,12 +183,12 @@ class Receiver:
     writer: Any
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Where the link writes what comes next."""
+        """Return the buffer for the next read."""
         target: memoryview = self._reader.target()
         return target
 
     def buffer_updated(self, nbytes: int) -> None:
-        """It has written this number of bytes there."""
+        """Process `nbytes` bytes that were read into the buffer."""
         if self.closed:  # TLS still delivers while it shuts down
             return
         self.heard_at = self._loop.time()
@@ -200,18 +201,18 @@ class Receiver:
             self._look_after_read()
 
     def _look_after_read(self) -> None:
-        """No frame is whole yet, or the peer has broken a rule, or reads too slowly."""
+        """Handle a read that had no complete frame, violated the protocol, or happened while the link is congested."""
         raise NotImplementedError
 
 
 class WriteBatcher:
-    """Joins frames into few writes.
+    """Batches frames into as few writes as possible.
 
     Attributes:
-        queue: what waits to be written: of each frame its header, then its body.
-        batch: it is written when it has this number of parts,
-        scheduled: and at the end of the turn, if that was arranged.
-        congested: the link's buffer is full.
+        queue: the header and body of each frame waiting to be written.
+        batch: the queue length that triggers a write.
+        scheduled: whether a write is scheduled for the end of this loop iteration.
+        congested: whether the link's buffer is full.
     """
 
     __slots__ = (
@@ -245,7 +246,7 @@ class WriteBatcher:
     _write_parts: Any
 
     def send_small(self, kind: int, flags: int, method: int, stream: int, extra: int, body: bytes) -> None:
-        """The same for who knows that the body has less than `COPIED_BYTES`."""
+        """Queue a frame. The body must be smaller than `COPIED_BYTES`."""
         queue = self.queue
         queue.append(_pack(len(body), kind, flags, method, stream, extra))
         queue.append(body)
@@ -255,7 +256,7 @@ class WriteBatcher:
             self.schedule()
 
     def reply(self, stream: int, body: bytes) -> None:
-        """Queue a plain result of less than `COPIED_BYTES`: `send_small` for what servers send most."""
+        """Queue a unary result smaller than `COPIED_BYTES`. This is a faster special case of `send_small`."""
         queue = self.queue
         queue.append(pack_reply(len(body), PLAIN_REPLY, stream))
         queue.append(body)
@@ -265,7 +266,7 @@ class WriteBatcher:
             self.schedule()
 
     def flush(self) -> None:
-        """Write what is queued, unless the link has asked to wait."""
+        """Write the queued frames, unless the link is congested."""
         if self.congested or not self.queue:
             return
         self._sent += len(self.queue) // PARTS
@@ -283,7 +284,7 @@ class WriteBatcher:
             self._link.write(b"".join(queue))
 
     def schedule(self) -> None:
-        """Write at the end of the turn."""
+        """Schedule a write for the end of this loop iteration."""
         self.scheduled = True
         self._loop.call_soon(self._end_turn, context=self._context)
 
@@ -293,10 +294,10 @@ class WriteBatcher:
 
 
 class PendingDeposits:
-    """The part of a `RetryBudget` that every call changes, so that the compiled core can do it.
+    """The part of a `RetryBudget` that every call updates. It is separate so that the compiled core can update it.
 
     Attributes:
-        untold: calls that are not deposited yet.
+        untold: the number of calls that have not been deposited yet.
     """
 
     __slots__ = ("untold",)
@@ -305,10 +306,10 @@ class PendingDeposits:
 
 
 class Pool:
-    """The connections to an endpoint.
+    """The part of a `Channel` that the compiled core reads.
 
     Attributes:
-        sole: the connection of a pool of one, while it takes calls.
+        sole: the only connection if the pool size is 1, while it accepts calls.
     """
 
     __slots__ = ("sole",)
@@ -333,10 +334,11 @@ class NodeLoad:
 
 
 def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
-    """The better one of two nodes, which stand before their statistics; None where it takes more to find that out.
+    """Return the less loaded of two nodes, or None if the full comparison is needed.
 
-    As usual with many calls, they differ only in latency and calls in progress. Latencies that were measured within
-    `same_s` seconds are compared as they are.
+    `pair` holds the two nodes followed by their statistics. This covers the common case under load, in which the nodes
+    differ only in latency and calls in progress. Latencies measured within `same_s` seconds of each other are compared
+    without decay.
     """
     better, worse, one, two = pair
     load, other = one.peak_s, two.peak_s
@@ -353,13 +355,13 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
 
 
 def record_success(statistics: Any, now: float, latency_s: float) -> None:
-    """A call in progress has succeeded: see `Statistics.succeeded`."""
+    """Record the successful end of a call in progress. See `Statistics.succeeded`."""
     statistics.in_flight -= 1
     statistics.succeeded(now, latency_s)
 
 
 class Stub:
-    """What a stub knows of its calls."""
+    """The fields of a stub that each call reads."""
 
     __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_named_calls",
                  "_reply_metadata", "_route", "_thread", "_timeout_s")  # fmt: skip
@@ -377,22 +379,22 @@ class Stub:
 
 
 class Caller:
-    """A client's connection, as far as every call passes it. The plain form of that is `ClientRequests.begin`."""
+    """The part of a client connection that every call uses. `ClientRequests.begin` is the pure Python version."""
 
     _idle_since: float
-    """When the last call has ended."""
+    """The time at which the last call ended."""
     _encoded: Any
-    """What `begin` has encoded of a call that it has not begun."""
+    """The body of a call that `begin` encoded but did not send."""
     _quiet_s: float
-    """It leaves a call to Python where the peer has said nothing for this long."""
+    """If the peer has been silent for this long, the compiled core passes the call to Python."""
 
     def begin(self, call: Any, now: float) -> Any:
-        """Begin a plain call, in the compiled form alone: its future, or None if there is more to it."""
+        """Send a small unary call and return its future, or None if it needs the slow path. Implemented in C."""
         raise NotImplementedError
 
 
 def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-    """What ``__getstate__`` returns: the object's dictionary, and its slots. `plain` is its base class in Python."""
+    """Return the ``__getstate__`` value of an object: its dict and its slots. `plain` is its pure Python base class."""
     cls: Any = type(thing)
     slots = {name: getattr(thing, name) for name in _slots(cls, plain) if hasattr(thing, name)}
     return getattr(thing, "__dict__", None), slots

@@ -1,4 +1,4 @@
-/* The receiving side of a connection: what was read is split into frames, for the parts that handle them. Part of `compiled.c`. */
+/* The receiving side of a connection: splits reads into frames and dispatches them. Included by `compiled.c`. */
 
 struct Splitter {
     PyObject_HEAD
@@ -14,7 +14,7 @@ static PyObject *header_of(Py_ssize_t length, unsigned kind, unsigned flags, uns
     return Py_BuildValue("nIIIkk", length, kind, flags, method, (unsigned long)stream, (unsigned long)extra);
 }
 
-/* What is left of `data`, from `start`, is not a whole frame. */
+/* Keep the incomplete frame that begins at `start` in `data`. */
 static int splitter_keep(Splitter *self, PyObject *data, Py_ssize_t start, PyObject *header) {
     if (header == NULL) {
         PyObject *rest = start == 0 ? Py_NewRef(data)
@@ -35,7 +35,7 @@ static int splitter_keep(Splitter *self, PyObject *data, Py_ssize_t start, PyObj
     return status;
 }
 
-/* Give each whole frame to its handler, and keep the rest. Returns how many there were, -1 for an error. */
+/* Pass each complete frame to its handler and buffer the rest. Returns the number of frames, or -1 on error. */
 static Py_ssize_t splitter_take(Splitter *self, PyObject *data, PyObject *handlers) {
     const unsigned char *bytes = (const unsigned char *)PyBytes_AS_STRING(data);
     Py_ssize_t size = PyBytes_GET_SIZE(data), position = 0, frames = 0;
@@ -45,7 +45,7 @@ static Py_ssize_t splitter_take(Splitter *self, PyObject *data, PyObject *handle
         Py_ssize_t length = read32(at), start = position + HEADER_BYTES;
         unsigned kind = at[4], flags = at[5], method = at[6] | (unsigned)at[7] << 8;
         uint32_t stream = read32(at + 8), extra = read32(at + 12);
-        if (length < 0 || length > self->max_frame_bytes) { /* below 0 where a Py_ssize_t has 32 bits */
+        if (length < 0 || length > self->max_frame_bytes) { /* negative if Py_ssize_t has 32 bits */
             PyObject *long_ = PyLong_FromUnsignedLong(read32(at));
             if (long_ != NULL) done(call_method1((PyObject *)self, str__too_long, long_));
             Py_XDECREF(long_);
@@ -95,7 +95,7 @@ static Py_ssize_t splitter_take(Splitter *self, PyObject *data, PyObject *handle
             frames++;
         }
         if (status < 0) return -1;
-        if (self->closed) return frames; /* by a handler */
+        if (self->closed) return frames; /* closed by a handler */
     }
     if (splitter_keep(self, data, position, NULL) < 0) return -1;
     return frames;
@@ -137,7 +137,7 @@ static PyTypeObject Splitter_Type = {
 
 HOLDS(Receiver, receiver, loop, writer)
 
-/* Where the link writes what comes next. */
+/* Return the buffer for the next read. */
 static PyObject *receiver_buffer(Receiver *self, PyObject *Py_UNUSED(size)) {
     Splitter *reader = self->reader;
     if (reader == NULL) return PyErr_Format(PyExc_AttributeError, "the session has no reader yet");
@@ -145,12 +145,12 @@ static PyObject *receiver_buffer(Receiver *self, PyObject *Py_UNUSED(size)) {
     return Py_NewRef(reader->after_large ? reader->peek : reader->scratch);
 }
 
-/* This number of frames has come: choose when to write. One call at a time is written at once. */
+/* Choose the batch size after a read of `frames` frames. Sequential calls are written immediately. */
 static int receiver_expect(Receiver *self, Py_ssize_t frames) {
     WriteBatcher *writer = self->writer;
     if (frames <= 1 && writer->sent <= 1) {
         PyObject *is_timing = writer->pacer == Py_None ? Py_NewRef(Py_False) : PyObject_GetAttr(writer->pacer, str_is_timing);
-        Py_XDECREF(is_timing); /* the two have no end */
+        Py_XDECREF(is_timing); /* safe, because True and False are never freed */
         if (is_timing == NULL) return -1;
         if (is_timing == Py_False) {
             writer->sent = 0;
@@ -169,7 +169,7 @@ static int receiver_expect(Receiver *self, Py_ssize_t frames) {
     return status;
 }
 
-/* The frames in the first `size` bytes of the buffer, whose number is returned. */
+/* Process the first `size` bytes of the buffer, and return the number of frames. */
 static Py_ssize_t receiver_read(Receiver *self, Py_ssize_t size) {
     Splitter *reader = self->reader;
     reader->after_large = 0;
@@ -185,7 +185,7 @@ static Py_ssize_t receiver_read(Receiver *self, Py_ssize_t size) {
     Py_DECREF(data);
     Py_DECREF(handlers);
     if (frames >= 0) return frames;
-    PyObject *error = caught(); /* the reader raises it again, unless the peer has broken a rule */
+    PyObject *error = caught(); /* the reader re-raises it unless it is a ProtocolError */
     int status = done(call_method1((PyObject *)reader, str_fail, error));
     Py_DECREF(error);
     return status;

@@ -1,8 +1,7 @@
-/* Decodes messages that are dataclasses or pydantic models of numbers, text, lists and other such classes, in less time
-than by msgspec and pydantic.
+/* A fast decoder for dataclasses and pydantic models made of numbers, strings, lists and other such classes.
 
-It takes what fits exactly. For anything else (a value that is to be converted, a field that is missing or unknown, an
-error) it leaves the whole message to the decoder that it was given, so that one alone says what is right. */
+It only handles exact matches. If a value needs conversion, a field is missing or unknown, or an error occurs, it passes
+the whole message to the fallback decoder (msgspec or pydantic), which alone defines what is valid. */
 
 #include "objects.h"
 
@@ -10,17 +9,17 @@ enum { NONE = 1, BOOL = 2, INT = 4, FLOAT = 8, TEXT = 16, BYTES = 32 };
 #define MAX_FIELDS 64
 #define MAX_DEPTH 100
 
-/* What may stand in one place of a message. */
+/* The types allowed at one position in a message. */
 typedef struct Shape {
     unsigned scalars;
-    struct Shape *item;      /* of a list */
-    PyTypeObject *cls;       /* of a dataclass or model */
-    Py_ssize_t count;        /* its fields */
+    struct Shape *item;      /* the shape of a list's items */
+    PyTypeObject *cls;       /* a dataclass or model */
+    Py_ssize_t count;        /* the number of fields */
     PyObject **names;        /* interned */
-    const char **keys;       /* the same as they come */
+    const char **keys;       /* the names in UTF-8, as on the wire */
     Py_ssize_t *key_sizes;
     struct Shape *fields;
-    PyObject *state;         /* what a pydantic model keeps beside its fields, by name; else NULL */
+    PyObject *state;         /* a pydantic model's internal attributes by name, or NULL */
 } Shape;
 
 typedef struct {
@@ -54,7 +53,7 @@ static void shape_free(Shape *shape) {
     memset(shape, 0, sizeof *shape);
 }
 
-/* From (scalars, item or None, class or None, ((name, shape), ...), state or None). */
+/* Build a shape from (scalars, item or None, class or None, ((name, shape), ...), state or None). */
 static int shape_read(Shape *shape, PyObject *from) {
     PyObject *item, *cls, *fields, *state;
     if (!PyArg_ParseTuple(from, "IOOO!O", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &state)) return -1;
@@ -104,7 +103,7 @@ static int shape_traverse(Shape *shape, visitproc visit, void *arg) {
     return 0;
 }
 
-/* A number of `size` bytes. The caller has looked that they are there. */
+/* Read a big-endian number of `size` bytes. The caller must check that they are available. */
 static uint64_t take(Input *in, int size) {
     uint64_t value = 0;
     while (size--) value = value << 8 | *in->at++;
@@ -113,7 +112,8 @@ static uint64_t take(Input *in, int size) {
 
 static int has(const Input *in, uint64_t size) { return (uint64_t)(in->end - in->at) >= size; }
 
-/* The length of what begins with `head`, if it is of this kind: its short form, and the first of its long ones. */
+/* Read the length of a value if `head` has the given type. `brief` and `mask` describe the type's short form, and
+   `first` is the first of its long forms. */
 static int length(Input *in, unsigned head, unsigned brief, unsigned mask, unsigned first, int sizes, uint64_t *to) {
     if ((head & ~mask) == brief) {
         *to = head & mask;
@@ -142,7 +142,7 @@ static PyObject *text(const unsigned char *at, Py_ssize_t size) {
 
 static PyObject *decoded(Input *in, const Shape *shape, int depth);
 
-/* Give a new model what it keeps beside its fields: None, or its own set of the fields that are not in `unset`. */
+/* Set a new model's internal attributes: None, or a new set of the fields that are not in `unset`. */
 static int add_state(PyObject *record, const Shape *shape, uint64_t unset) {
     PyObject *name, *value;
     int status = 0;
@@ -158,7 +158,7 @@ static int add_state(PyObject *record, const Shape *shape, uint64_t unset) {
 
 static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, int depth) {
     if (count != (uint64_t)shape->count) return NULL;
-    /* not by `tp_alloc`: this way its fields are in the object and not in a dict, which is quicker to make and to read */
+    /* Unlike `tp_alloc`, this stores the fields inline instead of in a dict, which is faster to create and read. */
     PyObject *record = PyBaseObject_Type.tp_new(shape->cls, no_arguments, NULL);
     if (record == NULL) return NULL;
     uint64_t seen = 0, unset = 0;
@@ -169,12 +169,12 @@ static PyObject *decoded_record(Input *in, const Shape *shape, uint64_t count, i
         if (!length(in, head, 0xA0, 0x1F, 0xD9, 3, &size) || !has(in, size)) goto unfit;
         const char *key = (const char *)in->at;
         if (shape->key_sizes[place] != (Py_ssize_t)size || memcmp(shape->keys[place], key, size) != 0) {
-            if (shape->state != NULL) goto unfit; /* a model has its fields in order */
-            for (place = 0; place < shape->count; place++) /* another order than that of the class */
+            if (shape->state != NULL) goto unfit; /* a model's fields must be in order */
+            for (place = 0; place < shape->count; place++) /* the order differs from the class's */
                 if (shape->key_sizes[place] == (Py_ssize_t)size && memcmp(shape->keys[place], key, size) == 0) break;
             if (place == shape->count) goto unfit;
         }
-        if (head == 0xDB) unset |= (uint64_t)1 << place; /* the mark of rpcfw/_core/codec/unset.py */
+        if (head == 0xDB) unset |= (uint64_t)1 << place; /* the marker from rpcfw/_core/codec/unset.py */
         in->at += size;
         PyObject *value = decoded(in, &shape->fields[place], depth + 1);
         if (value == NULL) goto unfit;
@@ -191,7 +191,7 @@ unfit:
     return NULL;
 }
 
-/* The next value, or NULL where it does not fit exactly, with or without an exception. */
+/* Decode the next value. Returns NULL, with or without an exception set, if it is not an exact match. */
 static PyObject *decoded(Input *in, const Shape *shape, int depth) {
     if (!has(in, 1) || depth > MAX_DEPTH) return NULL;
     unsigned head = *in->at++, scalars = shape->scalars;
@@ -205,7 +205,7 @@ static PyObject *decoded(Input *in, const Shape *shape, int depth) {
         return text(at, (Py_ssize_t)size);
     }
     if (shape->item != NULL && length(in, head, 0x90, 0x0F, 0xDC, 2, &size)) {
-        if (!has(in, size)) return NULL; /* each takes at least a byte */
+        if (!has(in, size)) return NULL; /* each item takes at least one byte */
         PyObject *list = PyList_New((Py_ssize_t)size);
         for (Py_ssize_t i = 0; list != NULL && i < (Py_ssize_t)size; i++) {
             PyObject *item = decoded(in, shape->item, depth + 1);
@@ -299,7 +299,7 @@ static void decoder_dealloc(Decoder *self) {
 }
 
 static PyMemberDef decoder_members[] = {
-    {"otherwise", T_OBJECT, offsetof(Decoder, otherwise), READONLY, "Decodes what does not fit exactly."},
+    {"otherwise", T_OBJECT, offsetof(Decoder, otherwise), READONLY, "The fallback for messages that do not match exactly."},
     {NULL},
 };
 
@@ -317,9 +317,9 @@ static PyTypeObject Decoder_Type = {
     .tp_members = decoder_members,
 };
 
-/* ------------------------------------------------------------------------------------------------ encoders */
+/* Encoders */
 
-/* (class of the record, encode, arguments): a tuple of arguments as a record. */
+/* Encode a tuple of arguments as a record. Takes (record class, encode, arguments). */
 static PyObject *encode_arguments(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 3 || !PyTuple_CheckExact(given[2]))
         return PyErr_Format(PyExc_TypeError, "an encoder of arguments takes a tuple");
@@ -330,7 +330,7 @@ static PyObject *encode_arguments(PyObject *module, PyObject *const *given, Py_s
     return encoded;
 }
 
-/* Whether a value is of the class, and each item of its list of the class of rows. */
+/* Return whether `value` is exactly of type `cls`, and each item of its list is exactly of type `row`. */
 static int has_rows(PyObject *cls, PyObject *get, PyObject *row, PyObject *value) {
     if ((PyObject *)Py_TYPE(value) != cls) return 0;
     PyObject *rows = PyObject_CallOneArg(get, value);
@@ -346,7 +346,8 @@ static int has_rows(PyObject *cls, PyObject *get, PyObject *row, PyObject *value
     return fits;
 }
 
-/* (class, get, class of rows, encode, otherwise, value): by `encode` if all objects are of the declared classes. */
+/* Encode a value with `encode` if all objects have their declared classes, and with `otherwise` if not. Takes (class,
+   get, row class, encode, otherwise, value). */
 static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 6) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
     int fits = has_rows(given[0], given[1], given[2], given[5]);
@@ -374,7 +375,8 @@ static PyObject *with_marks(PyObject *model, PyObject *fields, PyObject *marked)
     return result;
 }
 
-/* ((names, marked names) of fields by class, otherwise, model): the dict of a model that has only these, in this order. */
+/* Return a model's dict if it has exactly the known fields in order, and call `otherwise` if not. Takes ({class:
+   (names, marked names)}, otherwise, model). */
 static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "fields are of one model");
     PyObject *name, *known = PyDict_GetItemWithError(given[0], (PyObject *)Py_TYPE(given[2]));
@@ -392,7 +394,7 @@ static PyObject *fields_of_model(PyObject *module, PyObject *const *given, Py_ss
 static PyMethodDef functions[] = {
     {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},
     {"encode_rows", (PyCFunction)encode_rows, METH_FASTCALL, "Encode a message with a list of rows."},
-    {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "The fields of a pydantic model, as a dict."},
+    {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
     {NULL},
 };
 

@@ -1,13 +1,13 @@
-/* A client's plain calls, from their requests to their replies. Part of `compiled.c`. */
+/* A client's unary calls, from request to reply. Included by `compiled.c`. */
 
-/* How one method is called at one server. */
+/* A method's number and codec on one server. */
 typedef struct {
     PyObject *spec, *codec, *encode, *decode, *decode_small, *is_plain, *number;
 } Bound;
 
 #define BOUND 16
 
-/* The base of a client's connection: it begins plain calls, and ends them when their replies come. */
+/* The base class of a client connection. It sends small unary calls and resolves them from their replies. */
 typedef struct {
     PyObject_HEAD
     PyObject *pending, *methods, *heads, *session, *deadlines, *create_future, *encoded;
@@ -19,14 +19,14 @@ typedef struct {
 
 HOLDS(Caller, caller, pending, bound[BOUND - 1].number)
 
-/* How a method is called: from the last ones, or as Python has found it. NULL without an error if it has not yet. */
+/* Look up a method in the cache or in Python's dict. Returns NULL without an exception if it is not bound yet. */
 static Bound *caller_bound(Caller *self, PyObject *spec) {
     Bound *bound = &self->bound[((uintptr_t)spec >> 4) % BOUND];
     if (bound->spec == spec) return bound;
     PyObject *found = PyDict_GetItemWithError(self->methods, spec);
     if (found == NULL) return NULL;
     PyObject *codec = PyTuple_GET_ITEM(found, 1);
-    Py_CLEAR(bound->spec); /* until all is there */
+    Py_CLEAR(bound->spec); /* keep the entry invalid until it is complete */
     Py_CLEAR(bound->is_plain);
     Py_XSETREF(bound->number, Py_NewRef(PyTuple_GET_ITEM(found, 0)));
     Py_XSETREF(bound->codec, Py_NewRef(codec));
@@ -41,7 +41,7 @@ static Bound *caller_bound(Caller *self, PyObject *spec) {
     return bound;
 }
 
-/* Begin a call: its future, or None if there is more to it, with what was encoded left in `_encoded`. */
+/* Send a call and return its future. Returns None for the slow path, leaving any encoded body in `_encoded`. */
 static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize_t count) {
     if (count != 2) return PyErr_Format(PyExc_TypeError, "begin takes a call and the time");
     PyObject *call = arguments[0], *body = NULL, *future = NULL, *head = NULL, *key = NULL, *entry = NULL;
@@ -71,13 +71,13 @@ static PyObject *caller_begin(Caller *self, PyObject *const *arguments, Py_ssize
         head = Py_XNewRef(PyDict_GetItemWithError(self->heads, metadata));
         if (head == NULL && (PyErr_Occurred() || (head = call_method1((PyObject *)self, str__metadata_head, call)) == NULL)) {
             if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
-            PyErr_Clear(); /* it is raised again where the error is told */
+            PyErr_Clear(); /* the slow path raises it again */
             goto slow_path;
         }
     }
     if ((body = PyObject_CallOneArg(bound->encode, CALL_FIELD(call, CALL_ARGUMENTS))) == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_Exception)) goto error;
-        PyErr_Clear(); /* it is encoded once more where the error is told */
+        PyErr_Clear(); /* the slow path encodes it again and reports the error */
         goto slow_path;
     }
     if (!PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) + (head == NULL ? 0 : PyBytes_GET_SIZE(head)) > SMALL_BYTES) {
@@ -116,7 +116,7 @@ end:
     return future;
 }
 
-/* Take a plain result. Returns 1 if it is none, and nothing was done. */
+/* Handle a unary result. Returns 1, without side effects, if the reply needs the slow path. */
 static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char *body, Py_ssize_t size) {
     if (flags != END) return 1;
     PyObject *key = PyLong_FromUnsignedLong(stream);
@@ -124,7 +124,7 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
     PyObject *pending = Py_XNewRef(PyDict_GetItemWithError(self->pending, key)), *data = NULL, *result = NULL;
     int status = 1;
     if (pending == NULL) {
-        status = PyErr_Occurred() ? -1 : 0; /* the caller has given up */
+        status = PyErr_Occurred() ? -1 : 0; /* the call was cancelled or timed out */
         goto end;
     }
     PyObject *codec = PyTuple_GET_ITEM(pending, 1), *spec = PyObject_GetAttr(PyTuple_GET_ITEM(pending, 2), str_method);
@@ -139,7 +139,7 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
     if ((data = PyBytes_FromStringAndSize(body, size)) == NULL) goto end;
     result = PyObject_CallOneArg(size <= GUARDED_BYTES ? bound->decode_small : bound->decode, data);
     if (result == NULL) {
-        if (PyErr_ExceptionMatches(PyExc_Exception)) { /* it is decoded once more where the error is told */
+        if (PyErr_ExceptionMatches(PyExc_Exception)) { /* the slow path decodes it again and reports the error */
             PyErr_Clear();
             status = 1;
         }
@@ -151,7 +151,7 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
         PyObject *type, *error, *traceback;
         PyErr_Fetch(&type, &error, &traceback);
         PyObject *is_done = call_method(future, str_done);
-        int expected = is_done == Py_True; /* as it is when its caller has just been cancelled */
+        int expected = is_done == Py_True; /* it is done if the caller was just cancelled */
         Py_XDECREF(is_done);
         if (!expected) {
             PyErr_Restore(type, error, traceback);
@@ -162,7 +162,7 @@ static int caller_take(Caller *self, unsigned flags, uint32_t stream, const char
         Py_XDECREF(traceback);
     }
     status = 0;
-    if (PyDict_GET_SIZE(self->pending) == 0) { /* it may be closed now where it takes no more calls */
+    if (PyDict_GET_SIZE(self->pending) == 0) { /* a draining connection can close now */
         self->idle_since = ((Receiver *)self->session)->heard_at;
         if (self->look_at == 0) status = done(call_method((PyObject *)self, str__rest));
     }
@@ -204,7 +204,7 @@ static PyTypeObject Caller_Type = {
     .tp_methods = caller_methods,
 };
 
-/* The handler of REPLY frames: a caller, and its own function for what is unusual. */
+/* The handler of REPLY frames: a `Caller` for the fast path, and a Python function for all other replies. */
 typedef struct {
     PyObject_HEAD
     Caller *caller;
@@ -228,7 +228,7 @@ static PyObject *replies_call(Replies *self, PyObject *args, PyObject *keywords)
 
 static PyTypeObject Replies_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Replies",
-    .tp_doc = "A handler of REPLY frames that takes plain results itself.",
+    .tp_doc = "A handler of REPLY frames with a fast path for unary results.",
     COLLECTED(Replies, replies),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,

@@ -1,4 +1,4 @@
-/* A server's plain requests, from their frames to their replies. Part of `compiled.c`. */
+/* A server's small unary requests, from frame to reply. Included by `compiled.c`. */
 
 HOLDS(Method, method, entry, idle)
 
@@ -18,8 +18,8 @@ static int method_init(Method *self, PyObject *args, PyObject *keywords) {
     return 0;
 }
 
-/* A task without a handler is not among `asyncio.all_tasks()`: programs wait for those, and cancel them. While it has
-   one that has not waited, it is there as the current task; see `carrier.py`. */
+/* Remove an idle carrier from `asyncio.all_tasks()`, because programs wait for and cancel those tasks. While it runs a
+   handler that has not suspended, it is listed as the current task. See `carrier.py`. */
 static int relay_hide(Relay *self) {
     if (self->hidden) return 0;
     self->hidden = 1;
@@ -34,7 +34,7 @@ static int relay_show(Relay *self) {
     return 0;
 }
 
-/* The carrier for the next handler. Its owner is the caller now. */
+/* Return a new reference to the carrier for the next handler. */
 static Relay *method_relay(Method *self, PyObject *loop) {
     Relay *relay = self->idle;
     self->idle = NULL;
@@ -54,7 +54,7 @@ static Relay *method_relay(Method *self, PyObject *loop) {
     return relay;
 }
 
-/* Let go of a carrier that somebody has kept: it ends, as they may be waiting for that. */
+/* Finish a carrier that cannot be reused, because other code may be waiting for its task. */
 static int relay_retire(Relay *self) {
     self->retired = 1;
     return relay_hide(self) < 0 ? -1 : self->wakeup != NULL ? relay_wake(self) : 0;
@@ -62,7 +62,7 @@ static int relay_retire(Relay *self) {
 
 static PyTypeObject Method_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Method",
-    .tp_doc = "A method whose plain calls are run here.",
+    .tp_doc = "A unary method that the compiled core can run.",
     COLLECTED(Method, method),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,
@@ -104,7 +104,7 @@ static int requests_init(Requests *self, PyObject *args, PyObject *keywords) {
     return 0;
 }
 
-/* The time by which calls are counted; -1 for an error. */
+/* Return the time on the metrics clock, or -1 on error. */
 static double requests_now(Requests *self) {
     PyObject *now = PyObject_CallNoArgs(self->clock);
     double result = now == NULL ? -1 : PyFloat_AsDouble(now);
@@ -112,7 +112,7 @@ static double requests_now(Requests *self) {
     return result;
 }
 
-/* Whether the exchange of a call, which somebody has seen, asks for more than a plain reply; -1 for an error. */
+/* Return whether a call whose `Call` object was accessed needs more than a simple reply, or -1 on error. */
 static int needs_slow_path(Served *self) {
     PyObject *exchange = served_exchange(self);
     if (exchange == NULL) return -1;
@@ -123,12 +123,12 @@ static int needs_slow_path(Served *self) {
         is_slow = value == NULL ? -1 : i < 2 ? value != Py_None : PyObject_IsTrue(value);
         Py_XDECREF(value);
     }
-    if (!is_slow && PyObject_SetAttr(exchange, str_task, Py_None) < 0) is_slow = -1; /* it has ended */
+    if (!is_slow && PyObject_SetAttr(exchange, str_task, Py_None) < 0) is_slow = -1; /* mark it as ended */
     Py_DECREF(exchange);
     return is_slow;
 }
 
-/* A handler has ended, or failed: tell the client. Takes over `result`. A call that had to wait is registered. */
+/* Send the outcome of a finished handler, and unregister the call if it had suspended. Steals `result`. */
 static int served_end(Served *self, PySendResult status, PyObject *result) {
     Requests *requests = self->requests;
     int waited = self->task != NULL, is_slow = status == PYGEN_ERROR;
@@ -137,7 +137,7 @@ static int served_end(Served *self, PySendResult status, PyObject *result) {
         body = PyObject_CallOneArg(self->method->encode, result);
         if (body == NULL) {
             if (!PyErr_ExceptionMatches(PyExc_Exception)) goto failed;
-            PyErr_Clear(); /* it is encoded once more where the error is told */
+            PyErr_Clear(); /* the slow path encodes it again and reports the error */
         }
         is_slow = body == NULL || !PyBytes_CheckExact(body) || PyBytes_GET_SIZE(body) >= COPIED_BYTES;
         if (!is_slow && self->call != NULL) is_slow = needs_slow_path(self);
@@ -195,7 +195,7 @@ failed:
     return -1;
 }
 
-/* The handler waits, for `yielded`, which is taken over: its carrier goes on with it. */
+/* Hand a suspended handler over to its carrier. Steals `yielded`. */
 static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyObject *yielded) {
     served->task = Py_NewRef(relay->task);
     PyObject *call = served_call(served);
@@ -208,14 +208,14 @@ static int requests_hand_over(Requests *self, Relay *relay, Served *served, PyOb
     relay->served = (Served *)Py_NewRef((PyObject *)served);
     relay->yielded = yielded;
     if (relay_show(relay) < 0) return -1;
-    if (relay->wakeup == NULL) return relay_hold(relay); /* its first step is yet to come */
+    if (relay->wakeup == NULL) return relay_hold(relay); /* the task has not run its first step yet */
     relay->at_once = 1;
     int status = relay_wake(relay);
     relay->at_once = 0;
     return status;
 }
 
-/* Tell observers that a call begins, in the context of its handler, unless they need not know. */
+/* Notify observers that a call has started, unless they skip it. Runs in the handler's context. */
 static int requests_notify_observers(Requests *self, Served *served, PyObject *context) {
     PyObject *skips = PyObject_CallOneArg(self->skips_served, served->metadata);
     int is_skipped = skips == Py_True;
@@ -223,7 +223,7 @@ static int requests_notify_observers(Requests *self, Served *served, PyObject *c
     if (is_skipped) return 0;
     if (skips == NULL) {
         if (!PyErr_ExceptionMatches(PyExc_Exception)) return -1; /* such as a KeyboardInterrupt */
-        PyErr_Clear(); /* it fails again where errors of observers are logged */
+        PyErr_Clear(); /* the slow path raises it again and logs it */
     }
     PyObject *call = served_call(served), *size = PyLong_FromSsize_t(served->size);
     PyObject *arguments[] = {self->slow_path, call, size, context};
@@ -234,10 +234,10 @@ static int requests_notify_observers(Requests *self, Served *served, PyObject *c
     return status;
 }
 
-/* Run the handler until it ends or waits. Its task and its context are entered, and both are left here. */
+/* Run the handler until it finishes or suspends. The caller enters its task and context, and this exits both. */
 static int requests_run(Requests *self, Method *method, Relay *relay, Served *served, PyObject *context) {
     PyObject *result = NULL, *awaitable = NULL, *task = relay->task;
-    Py_ssize_t references = Py_REFCNT(task) - 1; /* without the one for being the current task */
+    Py_ssize_t references = Py_REFCNT(task) - 1; /* excluding the reference held as the current task */
     Py_XSETREF(relay->context, Py_NewRef(context));
     PySendResult status = PYGEN_ERROR;
     relay->runs = 1;
@@ -261,11 +261,11 @@ static int requests_run(Requests *self, Method *method, Relay *relay, Served *se
         } else
             Py_SETREF(awaitable, as_async->am_await(awaitable));
     }
-    relay->awaitable = awaitable; /* now, so that the handler finds its own frame in its task */
+    relay->awaitable = awaitable; /* set first, so that the handler finds its frame in its task */
     if (awaitable != NULL) status = PyIter_Send(awaitable, Py_None, &result);
     int ended = 0;
     if (status != PYGEN_NEXT) {
-        Py_CLEAR(relay->awaitable); /* and with it what its variables held */
+        Py_CLEAR(relay->awaitable); /* releases the handler's local variables */
         ended = served_end(served, status, result);
         Py_CLEAR(relay->context);
     }
@@ -289,7 +289,7 @@ static int requests_run(Requests *self, Method *method, Relay *relay, Served *se
     return relay_hide(relay);
 }
 
-/* These metadata: mostly those of the last call, as a client sends the same with many. */
+/* Return metadata as bytes, reusing the last object if it is equal. Clients often send the same metadata. */
 static PyObject *requests_metadata(Requests *self, const char *at, Py_ssize_t size) {
     PyObject *last = self->metadata;
     if (last != NULL && PyBytes_GET_SIZE(last) == size && memcmp(PyBytes_AS_STRING(last), at, (size_t)size) == 0)
@@ -299,7 +299,7 @@ static PyObject *requests_metadata(Requests *self, const char *at, Py_ssize_t si
     return metadata;
 }
 
-/* Take a request. Returns 1 if it is not a plain one, and nothing was done. */
+/* Handle a small unary request. Returns 1, without side effects, if it needs the slow path. */
 static int requests_take_plain(Requests *self, unsigned flags, unsigned number, uint32_t stream, uint32_t ticks,
                                const char *body, Py_ssize_t size) {
     Py_ssize_t open = PyDict_GET_SIZE(self->exchanges);
@@ -317,9 +317,9 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
     PyObject *factory = PyObject_CallNoArgs(self->task_factory);
     if (factory == NULL) return -1;
     Py_DECREF(factory);
-    if (factory != Py_None) return 1; /* it has to make the handler's task */
+    if (factory != Py_None) return 1; /* the factory must create the handler's task */
     PyObject *counter = NULL;
-    if (self->counters != NULL) { /* the first call of a method asks for its counter */
+    if (self->counters != NULL) { /* a method's first call gets its counter on the slow path */
         counter = PyDict_GetItemWithError(self->counters, method->entry);
         if (counter == NULL || !PyObject_TypeCheck(counter, &CallCounts_Type)) return PyErr_Occurred() ? -1 : 1;
     }
@@ -346,7 +346,7 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
     int is_entered = context != NULL && PyContext_Enter(context) == 0;
     if (!is_entered || data == NULL || (record = PyObject_CallOneArg(method->decode, data)) == NULL ||
         (arguments = PyObject_CallOneArg(astuple, record)) == NULL) {
-        if (PyErr_ExceptionMatches(PyExc_Exception)) { /* it is decoded once more where the error is told */
+        if (PyErr_ExceptionMatches(PyExc_Exception)) { /* the slow path decodes it again and reports the error */
             PyErr_Clear();
             status = 1;
         }
@@ -370,7 +370,7 @@ static int requests_take_plain(Requests *self, unsigned flags, unsigned number, 
 #endif
     self->last = served->heard_at = self->session->heard_at;
     if (done(call2(enter_task, self->loop, relay->task)) < 0) {
-        PyErr_Clear(); /* a task is running that has made us read */
+        PyErr_Clear(); /* this read was triggered from inside a running task */
         status = 1;
         if (method->idle == NULL && relay_hide(relay) == 0) {
             method->idle = relay;
@@ -413,20 +413,20 @@ static int call_handler(PyObject *handler, unsigned flags, unsigned method, uint
     return status;
 }
 
-/* As a handler of frames, for what comes otherwise than by a `Splitter`: that is unusual. */
+/* Pass frames that do not come directly from a `Splitter` to the slow path. */
 static PyObject *requests_call(Requests *self, PyObject *args, PyObject *keywords) {
     return PyObject_Call(self->fallback, args, keywords);
 }
 
 static PyMemberDef requests_members[] = {
-    {"paused", T_BOOL, offsetof(Requests, paused), 0, "Leave all to the plain form."},
-    {"last", T_DOUBLE, offsetof(Requests, last), READONLY, "When the last request came that was taken here."},
+    {"paused", T_BOOL, offsetof(Requests, paused), 0, "Whether to pass all requests to Python."},
+    {"last", T_DOUBLE, offsetof(Requests, last), READONLY, "When the fast path last handled a request."},
     {NULL},
 };
 
 static PyTypeObject Requests_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Requests",
-    .tp_doc = "A handler of REQUEST frames that runs the plain ones itself.",
+    .tp_doc = "A handler of REQUEST frames with a fast path for small unary requests.",
     COLLECTED(Requests, requests),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,

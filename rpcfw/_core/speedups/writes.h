@@ -1,4 +1,4 @@
-/* The sending side of a connection: frames are joined into few writes, and a poller is told of them. Part of `compiled.c`. */
+/* The sending side of a connection: batches frames into writes and notifies the poller. Included by `compiled.c`. */
 
 typedef struct {
     PyObject_HEAD
@@ -183,7 +183,7 @@ static PyMemberDef batcher_members[] = {
 };
 
 static PyMethodDef batcher_methods[] = {
-    {"flush", (PyCFunction)batcher_flush, METH_NOARGS, "Write what is queued, unless the link has asked to wait."},
+    {"flush", (PyCFunction)batcher_flush, METH_NOARGS, "Write the queued frames, unless the link is congested."},
     {"schedule", (PyCFunction)batcher_schedule, METH_NOARGS, NULL},
     {"_end_turn", (PyCFunction)batcher_turn, METH_NOARGS, NULL},
     {"send_small", (PyCFunction)(void (*)(void))batcher_send_small, METH_FASTCALL, "See `plain.WriteBatcher`."},

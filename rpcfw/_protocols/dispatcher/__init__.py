@@ -1,7 +1,7 @@
-"""Runs the calls of a server, for any protocol: HTTP, gRPC or rpcfw's own frames.
+"""Runs a server's calls for any protocol, such as HTTP, gRPC or the native one.
 
-A protocol turns bytes into calls, and results into bytes. The dispatcher knows no bytes. It decides whether a call may
-run, keeps its deadline and its memory, cancels it, and tells observers.
+A protocol converts bytes to calls and results to bytes. The dispatcher is independent of the wire format. It admits
+calls, enforces deadlines and memory limits, handles cancellation, and notifies observers.
 """
 
 from rpcfw._protocols.dispatcher.context import ServerContext

@@ -1,4 +1,4 @@
-"""The server's side of one call in progress, for the protocol that received it."""
+"""The server-side state of a call in progress."""
 
 from __future__ import annotations
 
@@ -19,27 +19,31 @@ if TYPE_CHECKING:
 
 
 class ServerContext(msgspec.Struct, kw_only=True, eq=False):
-    """One call in progress. A protocol derives its own from this, and says how the outcome is sent.
+    """The server-side state of a call in progress.
 
+    A protocol subclasses this and implements `reply` and `fail` to send the outcome. Handlers can access it as
+    `rpcfw.current_call().server_context`. The dispatcher manages all attributes except `request_bytes` and `principal`.
+
+    Example:
+        ```python
         class Answer(rpcfw.ServerContext):
             writer: asyncio.StreamWriter
 
             async def reply(self, method, result): ...
             def fail(self, method, error, *, refused): ...
-
-    Handlers see it as ``rpcfw.current_call().server_context``. The dispatcher keeps what follows `principal`.
+        ```
 
     Attributes:
-        request_bytes: the size of its arguments, for observers; set by the protocol.
-        principal: who is logged in; set by the middleware that finds out.
-        deadline: by the loop's clock.
-        task: runs the handler; False before it has been started, None once it has ended.
-        held: bytes taken from the memory budget for this call.
-        cancelled: the handler has been cancelled, which is done once.
-        begun: the handler was reached; noted where middleware stands before it.
-        orphaned: the link to the caller broke; it may come again with the same key.
-        observation: the call as observers see it.
-        log_id: names the call in an access log, once somebody has asked for it.
+        request_bytes: the size of the arguments, for observers. Set by the protocol.
+        principal: the authenticated caller. Set by the authentication middleware.
+        deadline: the call's deadline on the event loop's clock.
+        task: the handler's task. False before it starts, and None after it ends.
+        held: the number of bytes that this call holds from the memory budget.
+        cancelled: whether the handler has been cancelled.
+        begun: whether the call reached the handler. Only set if the server has middleware.
+        orphaned: whether the caller's connection was lost. The caller may retry with the same idempotency key.
+        observation: the record of this call for observers.
+        log_id: the call's ID in the access log, assigned on first use.
     """
 
     request_bytes: int = 0
@@ -60,45 +64,49 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
 
     @property
     def peer(self) -> str:
-        """The caller's address, for logs; with mutual TLS also the subject of its certificate."""
+        """The caller's address, for logging. With mutual TLS it includes the certificate subject."""
         return ""
 
     @property
     def certificate(self) -> Mapping[str, Any]:
-        """The caller's certificate as `ssl.SSLSocket.getpeercert` has it, if one was verified; else empty."""
+        """The caller's verified certificate in the format of `ssl.SSLSocket.getpeercert`, or an empty mapping."""
         return {}
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
-        """Send these with the reply. Raises RpcError where the protocol cannot."""
+        """Add metadata to the reply.
+
+        Raises:
+            RpcError: the protocol does not support reply metadata.
+        """
         raise RpcError(Code.FAILED_PRECONDITION, "this protocol sends no metadata with a reply")
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
-        """Send what the handler returned: a value, or an async iterator where the method streams, to be read here.
+        """Send the handler's result. For a streaming method, `result` is an async iterator to consume.
 
-        It runs in the handler's task and counts as part of the call. It may be a coroutine function, or a plain one
-        that returns None when all is sent. `fail` is called with what it raises.
+        This runs in the handler's task and counts as part of the call. You can implement it as a coroutine function, or
+        as a regular function that returns None once everything is sent. If it raises, `fail` is called.
         """
         raise NotImplementedError
 
     def fail(self, method: ServedMethod | None, error: Exception, /, *, refused: bool) -> None:
-        """Send why the call has failed.
+        """Send an error to the caller.
 
         Args:
-            method: None where there is none of the name that was asked for.
+            method: the requested method, or None if it does not exist.
             error: an `RpcError`, or one of the errors that the method declares.
-            refused: the handler has surely not run, so that the call may be made again.
+            refused: True if the handler definitely did not run, so the call is safe to retry.
         """
         raise NotImplementedError
 
     def sent(self, size: int, items: int = 0) -> None:
-        """Tell observers that `size` bytes of the reply have been sent, with `items` items of its stream."""
+        """Report to observers that `size` bytes of the reply were sent, containing `items` stream items."""
         if self.observation is not None and items:
             self.observation.items(items, size, is_sent=True)
         elif self.observation is not None:
             self.observation.reply_bytes += size
 
     async def until_sent(self) -> None:
-        """Wait until a large reply is out, which counts against the memory budget until then."""
+        """Wait until a large reply has been sent. The reply counts against the memory budget until then."""
 
     def finish(self) -> None:
-        """The handler has ended, or never began, and nothing of the call is left."""
+        """Release the call's resources. Called after the handler has ended, or if it never started."""

@@ -1,7 +1,7 @@
-"""The dispatcher runs the calls of a server: limits, tasks, deadlines, cancellation, memory, and counts.
+"""Runs a server's calls and manages their limits, tasks, deadlines, cancellation, memory and counters.
 
-It knows no frames, connections or bytes. `Dispatcher.run` runs every call except the small unary ones that the compiled
-core takes, and those end here too unless they return a small result.
+The dispatcher is independent of frames and connections. `Dispatcher.run` runs every call except the small unary calls
+that the compiled core handles. Those also end here unless they return a small result.
 """
 
 from __future__ import annotations
@@ -27,32 +27,37 @@ from rpcfw._core.speedups import Counts
 from rpcfw._protocols.dispatcher.context import ServerContext
 from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.dispatcher.methods import ServedMethod
-from rpcfw._protocols.dispatcher.outcomes import is_redirect, is_refusal, outward, told
+from rpcfw._protocols.dispatcher.outcomes import caller_error, is_redirect, is_refusal, outward
 from rpcfw._protocols.dispatcher.tasks import HandlerTask, drop, has_begun, task_starter
 from rpcfw.errors import Code, RpcError
 
 Read = Callable[[ServedMethod], Sequence[Any]]
-"""Gives the arguments for a call of a method, in the order of its signature; what it raises refuses the call."""
+"""Returns the arguments for a method in signature order. If it raises, the call is rejected."""
 
 
 class Dispatcher(Counts):
-    """Runs the calls of one server. `Server` makes it, and hands it to each `ServerProtocol`.
+    """Runs the calls of one server. The server creates it and passes it to each `ServerProtocol`.
+
+    Example:
+        ```python
+        dispatcher.dispatch(context, "shop.Orders/get", lambda method: method.arguments({"order_id": 7}))
+        ```
 
     Args:
-        budget: memory for large messages, arriving or being handled.
-        settings: the sizes that this server accepts; a protocol keeps to them where it reads messages itself.
-        max_running: handlers running at a time, counted until they have really ended.
-        observers: are told of each call, and of each request that is refused.
-        dev: tell callers the text and the traceback of unexpected errors.
+        budget: the memory budget for large messages that are being received or handled.
+        settings: the server's size limits. A protocol that reads messages itself must enforce them.
+        max_running: the maximum number of concurrent handlers. A cancelled handler counts until it exits.
+        observers: notified of each call and each rejected request.
+        dev: send the message and traceback of unexpected errors to callers.
 
     Attributes:
-        methods: what is served, by path: ``shop.Orders/get``.
-        gate: says who may learn why a request is refused.
-        draining: the server is shutting down. Calls that still arrive are served,
-        stopped: until the grace is over.
-        running: handlers running now.
-        served: handlers that have ended.
-        refused: calls whose handler never ran.
+        methods: the served methods by path, such as `shop.Orders/get`.
+        gate: decides which callers may see why a request was rejected.
+        draining: whether the server is shutting down. New calls are still served.
+        stopped: whether the grace period has ended. New calls are rejected.
+        running: the number of handlers currently running.
+        served: the number of handlers that have finished.
+        refused: the number of calls rejected before their handler ran.
     """
 
     __slots__ = ("_calls", "_deadlines", "budget", "dev", "draining", "gate", "methods",
@@ -76,10 +81,10 @@ class Dispatcher(Counts):
         self.gate = Gate(())
         self.draining = self.stopped = False
         self.running = self.served = self.refused = 0
-        self._calls: dict[int, ServerContext] = {}  # that came by `dispatch`
+        self._calls: dict[int, ServerContext] = {}  # calls started by `dispatch`
         self._deadlines: Deadlines | None = None
 
-    # for any protocol
+    # Methods for all protocols
 
     def dispatch(
         self,
@@ -90,17 +95,19 @@ class Dispatcher(Counts):
         timeout_s: float | None = None,
         metadata: Metadata | bytes = NO_METADATA,
     ) -> Task[None] | None:
-        """Run a method, or refuse to. Either way `context` is told what comes of it.
+        """Start a call, or reject it. In both cases the outcome is sent through `context`.
 
         Args:
-            context: of this call alone.
-            path: of the method, ``shop.Orders/get``.
-            read: gives its arguments, such as ``lambda method: method.arguments({"order_id": 7})``.
-            timeout_s: seconds until the handler is cancelled; None for never.
-            metadata: of the request: lower-case names to text or bytes, or the same as a msgpack map.
+            context: a new context for this call.
+            path: the method path, such as `shop.Orders/get`.
+            read: returns the arguments, such as `lambda method: method.arguments({"order_id": 7})`.
+            timeout_s: the number of seconds after which the handler is cancelled, or None for no timeout.
+            metadata: the request metadata, as a mapping of lowercase names to `str` or `bytes`, or as an encoded
+                msgpack map.
 
         Returns:
-            The task of the call, which never fails; None when it was refused. End it by `cancel`, not by itself.
+            The call's task, which never raises, or None if the call was rejected. To cancel the call, use
+            `Dispatcher.cancel` rather than `Task.cancel`.
         """
         method, packed, variables = self.methods.get(path), b"", contextvars.copy_context()
         try:
@@ -115,11 +122,11 @@ class Dispatcher(Counts):
         except RpcError as error:
             error.executed = False
 
-            def tell(error: RpcError) -> None:
+            def reject(error: RpcError) -> None:
                 context.fail(method, error, refused=True)
                 context.finish()
 
-            self.explain(context, path if method is None else method, packed, error, tell)
+            self.explain(context, path if method is None else method, packed, error, reject)
             return None
         loop = asyncio.get_running_loop()
         self._calls[id(context)] = context
@@ -140,11 +147,11 @@ class Dispatcher(Counts):
         return task
 
     def cancel(self, context: ServerContext, *, insist: bool = False) -> None:
-        """Cancel a call's handler: its caller has given up. Once, so that the handler's own end is not cut short.
+        """Cancel a call's handler. Repeated calls are ignored, so that the handler's cleanup is not interrupted.
 
         Args:
-            context: of the call; may have ended.
-            insist: cancel it again: its grace is over.
+            context: the call's context. The call may already have ended.
+            insist: cancel the handler even if it was cancelled before, as at the end of the grace period.
         """
         task = context.task
         if not task or (context.cancelled and not insist):
@@ -157,44 +164,45 @@ class Dispatcher(Counts):
             task.cancel()
 
     def hold(self, context: ServerContext, size: int) -> None:
-        """Count a large message against the server's memory until its call has ended.
+        """Count a large message against the server's memory budget until its call ends.
 
-        Raises RpcError RESOURCE_EXHAUSTED when too little is left.
+        Raises:
+            RpcError: RESOURCE_EXHAUSTED if the budget has too little memory left.
         """
         if not self.budget.take(size):
             raise self.no_memory()
         context.held += size
 
     def start(self) -> None:
-        """The server begins to listen. From here on the dispatcher has a timer, in the context of the server."""
+        """Create the deadline timer in the server's context. Called when the server starts listening."""
         self._timers()
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call runs that came by `dispatch`."""
+        """Whether any call started by `dispatch` is still running."""
         return bool(self._calls)
 
     async def idle(self) -> None:
-        """Wait until no call runs that came by `dispatch`."""
+        """Wait until all calls started by `dispatch` have ended."""
         while self._calls:
             await asyncio.wait([context.task for context in self._calls.values() if context.task])
 
     def cut_off(self) -> None:
-        """The grace is over: cancel all calls that came by `dispatch`; their callers get UNAVAILABLE."""
+        """Cancel all calls started by `dispatch` when the grace period ends. Their callers receive UNAVAILABLE."""
         self.stopped = True
         for context in list(self._calls.values()):
             self.cancel(context, insist=True)
 
     def close(self) -> None:
-        """The server has ended, and with it all calls."""
+        """Release the dispatcher's timers and tasks after the server has stopped."""
         self.gate.close()
         if self._deadlines is not None:
             self._deadlines.close()
 
-    # for protocols that open calls themselves
+    # Methods for protocols that start calls themselves
 
     def refuse(self, path: str, peer: str, error: RpcError, *, known: bool = True) -> None:
-        """Count a request that is refused before there is a call, and tell observers of it."""
+        """Count a request that was rejected before it became a call, and notify observers."""
         self.refused += 1
         if self.observers:
             self.observers.refuse(path, peer, error, known=known)
@@ -207,36 +215,37 @@ class Dispatcher(Counts):
         error: RpcError,
         send: Callable[[RpcError], None],
     ) -> None:
-        """Refuse a request for a method, or for the name of none: tell its caller why, or that it has to log in first.
+        """Reject a request. The caller receives `error`, or an authentication error if it may not see the reason.
 
-        Observers are told the same.
+        `asked` is the requested method, or its name if it does not exist. Observers receive the same error as the
+        caller.
         """
-        # who may ask for descriptions may also learn that a method does not exist
+        # A caller that may request schemas may also learn that a method does not exist.
         spec, path = (DESCRIBE, asked) if isinstance(asked, str) else (asked.spec, asked.spec.path)
 
-        def tell(error: RpcError) -> None:
+        def reject(error: RpcError) -> None:
             self.refuse(path, context.peer, error, known=not isinstance(asked, str))
             send(error)
 
         if self.gate.is_open_to(error):
-            tell(error)
+            reject(error)
             return
-        self.gate.tell(Call(spec, (), context.deadline, metadata, None, context), error, tell)
+        self.gate.send_error(Call(spec, (), context.deadline, metadata, None, context), error, reject)
 
     def overload(self) -> RpcError:
-        """Why a call is refused when as many handlers run as may."""
-        what = f"{self.max_running:,} handlers run on this server, which is its limit"
+        """Return the error for a call that exceeds the limit on running handlers."""
+        what = f"{self.max_running:,} handlers are running, which is this server's limit"
         return _refusal(f"{what}; try again later or another server")
 
     def no_memory(self) -> RpcError:
-        """Why a call is refused when its message would take more memory than the server gives them."""
+        """Return the error for a message that exceeds the server's memory budget."""
         budget = self.budget
         return _refusal(
-            f"large messages hold {budget.used:,} of the {budget.limit:,} bytes this server gives them; try again later"
+            f"large messages hold {budget.used:,} of the {budget.limit:,} bytes allowed on this server; try again later"
         )
 
     def observe(self, context: ServerContext, call: Call) -> None:
-        """Have observers see a call, if there are any."""
+        """Create the observation for a call if the server has observers."""
         observers = self.observers
         if observers:
             context.observation = Observation(
@@ -251,8 +260,8 @@ class Dispatcher(Counts):
             )
 
     async def run(self, context: ServerContext, method: ServedMethod, call: Call) -> None:
-        """A call's task: run the handler, and have the context send what comes of it. Counted in `running` before."""
-        enter_call(call)  # here, in the task's own context, which ends with it
+        """Run a call's handler and send the outcome through `context`. Increment `running` before calling this."""
+        enter_call(call)  # set in the task's own context, so it needs no reset
         try:
             if context.observation is not None:
                 context.observation.begin()
@@ -273,7 +282,7 @@ class Dispatcher(Counts):
             self.finish(context)
 
     def failed(self, context: ServerContext, method: ServedMethod, error: BaseException) -> bool:
-        """A handler has raised: tell its caller. Returns whether the error is to be raised further."""
+        """Send a handler's exception to the caller. Returns whether the exception must be re-raised."""
         is_refused = method.guarded and not context.begun and is_refusal(error)
         self.refused += is_refused
         is_refused = is_refused or is_redirect(error)
@@ -289,7 +298,7 @@ class Dispatcher(Counts):
                 Code.UNAVAILABLE, f"{method.spec.path}: the server has shut down", executed=True
             )
         else:
-            answer = told(method.codec, error, dev=self.dev)
+            answer = caller_error(method.codec, error, dev=self.dev)
         if context.observation is not None:
             is_stopped = method.guarded and not context.begun and isinstance(error, RpcError)
             context.observation.fail(error, code_of(answer), refused=is_refused or is_stopped)
@@ -300,8 +309,8 @@ class Dispatcher(Counts):
         return not isinstance(error, Exception | asyncio.CancelledError | SystemExit | KeyboardInterrupt)
 
     def finish(self, context: ServerContext) -> None:
-        """A handler has ended, or will never begin."""
-        # the task's context holds the call: a reference cycle, which only the collector would free
+        """Clean up after a handler has ended, or if it will never start."""
+        # The task's context references the call. Break the cycle, which only the garbage collector could free.
         context.task = None
         self.running -= 1
         self.served += 1
@@ -311,7 +320,7 @@ class Dispatcher(Counts):
         if self._calls:
             self._calls.pop(id(context), None)
         if (seen := context.observation) is not None:
-            context.observation = None  # it may have an error, whose frames have the context
+            context.observation = None  # it may hold an error whose frames reference the context
             seen.end()
         context.finish()
 

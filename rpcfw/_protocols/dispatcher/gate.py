@@ -1,7 +1,7 @@
-"""Hides from callers without a login why their requests are refused.
+"""Hides the reason for a rejected request from unauthenticated callers.
 
-The reason tells which methods the server has, and what they take. So where a middleware checks who calls, it is asked
-first, in a task of its own. Calls that are not refused do without it.
+The reason reveals the server's methods and their parameters. If the server has authentication middleware, it therefore
+runs first, in a separate task. Accepted calls do not pass through here.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from rpcfw._core.call import Call
 from rpcfw.errors import Code, RpcError
 
 Admit = Callable[[Call], Awaitable[Any]]
-"""Raises RpcError for a caller who may not make the call. A middleware that checks who calls has it as `admit`."""
+"""Raises RpcError if the caller may not make the call. Authentication middleware provides this as `admit`."""
 
-_TELLING: Final = (Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
-"""Errors with these codes tell what the server has."""
+_REVEALING_CODES: Final = (Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
+"""The error codes that reveal information about the server's methods."""
 _MAX_ASKED: Final = 1000
-"""The number of callers that are checked at a time."""
+"""The maximum number of concurrent authentication checks."""
 _PATIENCE_S: Final = 10.0
 
 
 class Gate:
-    """Decides who may learn why a request is refused.
+    """Decides which callers may see why a request was rejected.
 
     Args:
-        middleware: of the server; the first that checks who calls is asked.
+        middleware: the server's middleware. The first one that has an `admit` method is used.
     """
 
     def __init__(self, middleware: Sequence[Any]) -> None:
@@ -37,43 +37,43 @@ class Gate:
         self._asked: set[asyncio.Task[RpcError]] = set()
 
     def is_open_to(self, error: RpcError) -> bool:
-        """Whether everybody may learn of an error."""
-        return self._admit is None or error.code not in _TELLING
+        """Return whether an error may be sent to any caller."""
+        return self._admit is None or error.code not in _REVEALING_CODES
 
-    def tell(self, call: Call, error: RpcError, send: Callable[[RpcError], None]) -> None:
-        """Send an error to who may make the call, and another one to all others.
+    def send_error(self, call: Call, error: RpcError, send: Callable[[RpcError], None]) -> None:
+        """Send `error` if the caller may make the call, and an authentication error otherwise.
 
         Args:
-            call: with the caller's metadata and exchange; its arguments do not count.
-            error: for which `is_open_to` is false.
-            send: is called once, perhaps at once.
+            call: provides the caller's metadata and server context. Its arguments are ignored.
+            error: an error for which `is_open_to` returns False.
+            send: called exactly once, possibly before this method returns.
         """
         if len(self._asked) >= _MAX_ASKED:
-            busy = "too many refused requests are being checked on this server; try again later"
+            busy = "too many rejected requests are waiting for authentication; try again later"
             send(RpcError(Code.RESOURCE_EXHAUSTED, busy, executed=False))
             return
         task = asyncio.get_running_loop().create_task(self._ask(call, error))
         self._asked.add(task)
 
         def answer(task: asyncio.Task[RpcError]) -> None:
-            if task not in self._asked:  # the server has ended
+            if task not in self._asked:  # the server has stopped
                 return
             self._asked.remove(task)
             if task.cancelled():  # perhaps by a handler that cancels all tasks
-                send(RpcError(Code.CANCELLED, "the check of who calls was cancelled", executed=False))
+                send(RpcError(Code.CANCELLED, "authentication was cancelled", executed=False))
             else:
                 send(task.result())
 
         task.add_done_callback(answer)
 
     def close(self) -> None:
-        """End all checks."""
+        """Cancel all pending checks."""
         asked, self._asked = self._asked, set()
         for task in asked:
             task.cancel()
 
     async def _ask(self, call: Call, error: RpcError) -> RpcError:
-        """What the caller is told."""
+        """Authenticate the caller and return the error to send."""
         assert self._admit is not None
         try:
             async with asyncio.timeout(_PATIENCE_S):
@@ -81,5 +81,5 @@ class Gate:
         except RpcError as refusal:
             return refusal
         except Exception:  # the user's authenticator has failed
-            return RpcError(Code.UNAUTHENTICATED, "it cannot be known who calls", executed=False)
+            return RpcError(Code.UNAUTHENTICATED, "the caller could not be authenticated", executed=False)
         return error

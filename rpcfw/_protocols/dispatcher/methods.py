@@ -1,4 +1,4 @@
-"""The methods of a server, as protocols call them: the user's code with the middleware around it."""
+"""A server's methods as protocols call them: user code wrapped in middleware."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_err
 
 
 class ServedMethod:
-    """A method as a server serves it.
+    """A method of a running server, with its handler and codec.
 
     Attributes:
-        spec: what the interface says of it.
-        path: its name on the wire, with its service's.
-        codec: its messages, as rpcfw's own protocol sends them.
-        handler: answers its calls, middleware included.
-        function: the coroutine function to call, where nothing but that is to be done.
-        is_plain: one message in, one message out, without streams.
-        guarded: middleware stands before the handler and may refuse a call; `ServerContext.begun` tells if it did.
+        spec: the method's definition in the interface.
+        path: the method's name on the wire, including the service name.
+        codec: encodes and decodes its messages for the native protocol.
+        handler: handles its calls, including middleware.
+        function: the coroutine function to call directly, or None if `handler` must be used.
+        is_plain: whether it takes one message and returns one message, without streams.
+        guarded: whether middleware runs before the handler. If so, `ServerContext.begun` shows whether a call reached
+            the handler.
         written: the handler without middleware.
     """
 
@@ -36,7 +37,7 @@ class ServedMethod:
         self.guarded = bool(middleware)
         self.written = handler
         if middleware:
-            handler = chain(middleware, _noting_begin(handler))
+            handler = chain(middleware, _with_start_marker(handler))
         self.handler = handler
         self.function = handler.function if isinstance(handler, Direct) else None
         self.is_plain = codec.is_plain
@@ -46,25 +47,30 @@ class ServedMethod:
         self.encode = codec.result.encode
 
     def encoded(self, result: Any) -> Encoded:
-        """A result as rpcfw's own protocol sends it. Raises RpcError INTERNAL where it is not what is declared."""
+        """Encode a result for the native protocol.
+
+        Raises:
+            RpcError: INTERNAL if the result does not match its declared type.
+        """
         try:
             return self.encode(result)
         except Exception as error:
             raise result_error(self.codec, self.written, error, result) from None
 
-    # for protocols whose messages are plain values, as in JSON
+    # Methods for protocols that use built-in types, such as JSON
 
     def arguments(
         self, values: Mapping[str, Any], stream: AsyncIterator[Any] | None = None
     ) -> tuple[Any, ...]:
-        """Arguments for a call from plain values by name, converted to what is declared and checked.
+        """Validate named values and convert them to the method's arguments.
 
         Args:
-            values: dict, list, str, numbers ...; what has a default may be missing.
-            stream: what the client streams, where the method takes that.
+            values: the arguments by name, as built-in types such as dict, list, str and int. Arguments with a default
+                may be omitted.
+            stream: the client's stream, if the method takes one.
 
         Raises:
-            MessageError: they do not fit; says which, and why.
+            MessageError: a value does not match its declared type.
         """
         data, plan = encode_revealing(dict(values)), self.codec.arguments
         try:
@@ -74,12 +80,16 @@ class ServedMethod:
         return self.codec.with_stream(arguments, stream)
 
     def plain(self, result: Any) -> Any:
-        """A result as plain values. Raises RpcError INTERNAL where it is not what is declared."""
+        """Convert a result to built-in types.
+
+        Raises:
+            RpcError: INTERNAL if the result does not match its declared type.
+        """
         body = self.encoded(result)
         return msgspec.msgpack.decode(body if isinstance(body, bytes) else b"".join(body))
 
     async def plain_items(self, result: Any) -> AsyncIterator[Any]:
-        """The items of a result that is a stream, as plain values. Read it within `contextlib.aclosing`."""
+        """Yield the items of a streamed result as built-in types. Wrap the iterator in `contextlib.aclosing`."""
         plan = self.codec.items_out
         assert plan is not None, f"{self.spec.path} does not reply with a stream"
         if not hasattr(result, "__aiter__"):
@@ -98,7 +108,7 @@ class ServedMethod:
 
 
 class _Items:
-    """What a handler streams, made for the call that it was given: a middleware may have run it in another task."""
+    """A handler's stream that restores the current call, since middleware may have run the handler in another task."""
 
     __slots__ = ("_call", "_items")
 
@@ -120,17 +130,18 @@ class _Items:
             await close()
 
 
-def _noting_begin(handler: Handler) -> Handler:
-    """The handler, which notes that it was reached. A call that a middleware refuses before that has not run.
+def _with_start_marker(handler: Handler) -> Handler:
+    """Wrap a handler to record that it was reached. A call that middleware rejects earlier has not run.
 
-    A middleware may run it in a task of its own, where `sys.exit` would end the event loop.
+    The wrapper also converts `SystemExit`, which would stop the event loop if middleware runs the handler in its own
+    task.
     """
     function = handler.function if isinstance(handler, Direct) else None
 
     async def begin(call: Call) -> Any:
         served = serving()
         changed = call is not served
-        if changed:  # a middleware has changed the call, and the handler is to get the changed one
+        if changed:  # middleware replaced the call, so make the new one current
             if call.server_context is None and served is not None:
                 call = msgspec.structs.replace(call, exchange=served.server_context)
             enter_call(call)

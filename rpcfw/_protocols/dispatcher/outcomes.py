@@ -1,7 +1,7 @@
-"""Decides what a caller is told of the exception that a handler has raised.
+"""Converts a handler's exception to the error that the caller receives.
 
-A declared error is sent as itself. Any other exception becomes an `RpcError`; its text and traceback leave the server
-only in dev mode. How either is sent is up to the protocol.
+Declared errors are sent unchanged. Any other exception becomes an `RpcError`, and its message and traceback are only
+sent in dev mode. The protocol decides how errors are encoded.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ logger = get_logger("rpcfw")
 
 _PLAIN = (str, int, float, type(None))
 _FOR_RETRIES = ("retry_after_s", "waited_s")
-"""Details that tell a caller whether it may call again."""
+"""The error details that clients use to decide whether to retry."""
 
 
 def is_refusal(error: BaseException) -> TypeGuard[RpcError]:
-    """Whether a call that ended with this before its handler began may be made again.
+    """Return whether a call that failed with this error before reaching its handler is safe to retry.
 
-    Not where a middleware says that it has done the work itself, nor where a call that it made has failed: that one may
-    have run.
+    It is not safe if middleware reports that it executed the call itself, or if a downstream call made by middleware
+    failed, because that call may have run.
     """
     if not isinstance(error, RpcError):
         return False
@@ -36,33 +36,33 @@ def is_refusal(error: BaseException) -> TypeGuard[RpcError]:
 
 
 def is_redirect(error: BaseException) -> TypeGuard[Redirect]:
-    """Whether a handler sends its caller to another node: it has done nothing itself."""
+    """Return whether the handler redirected the call to another node without executing it."""
     return isinstance(error, Redirect) and error.origin is Origin.LOCAL
 
 
-def told(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
-    """What the caller is told of what a handler raised: an `RpcError`, or an error that the method declares.
+def caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
+    """Return the error to send for a handler's exception: an `RpcError` or an error that the method declares.
 
-    Never raises, whatever that is. The log has what the caller does not learn.
+    This never raises. Details that are withheld from the caller are logged.
     """
     try:
-        return _told(codec, error, dev=dev)
-    except Exception as problem:  # its own __str__ may fail, its fields may be anything
-        return untellable(codec, error, problem)
+        return _caller_error(codec, error, dev=dev)
+    except Exception as problem:  # the error's __str__ may fail, and its fields may hold anything
+        return unreadable_exception(codec, error, problem)
 
 
-def untellable(codec: MethodCodec, error: BaseException, problem: Exception) -> RpcError:
-    """What the caller is told of an error whose text or fields cannot be read."""
-    what = f"{codec.path} failed with {type(error).__name__}, which cannot be told: {type(problem).__name__}"
+def unreadable_exception(codec: MethodCodec, error: BaseException, problem: Exception) -> RpcError:
+    """Return the error to send for an exception whose message or fields cannot be read."""
+    what = f"{codec.path} failed with {type(error).__name__}, which cannot be serialized: {type(problem).__name__}"
     logger.error("%s", what, exc_info=problem)
     return RpcError(Code.INTERNAL, what)
 
 
-def _told(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
+def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
     if is_redirect(error):
         return error
-    if isinstance(error, RpcError):  # the handler ran, whatever happened further down
-        # a node that another server has named does not serve this service
+    if isinstance(error, RpcError):  # the handler ran, whatever happened downstream
+        # Drop a downstream server's redirect: its target does not serve this service.
         details = {name: value for name, value in error.details.items() if name != REDIRECT_TO}
         own = RpcError(error.code, error.message, details, executed=True)
         return outward(codec.path, own, error, dev=dev)
@@ -87,29 +87,29 @@ def _told(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
 
 
 def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) -> RpcError:
-    """An error as the caller gets it: without the addresses that this server itself calls.
+    """Return the error for the caller, without the addresses of downstream servers.
 
     Args:
         path: the method that was called.
-        answer: the error as it would be sent.
-        error: the same as it was raised.
-        dev: send all of it.
+        answer: the error that would otherwise be sent.
+        error: the original error.
+        dev: send `answer` unchanged.
     """
     if dev or not (error.origin is Origin.CONNECTION or error.names_nodes):
         return answer
-    logger.warning("%s: a call that it made has failed: %s: %s", path, error.code.name, error.message)
-    message = f"{path}: a call that it made has failed; the server's log says where"
+    logger.warning("%s: a downstream call failed: %s: %s", path, error.code.name, error.message)
+    message = f"{path}: a downstream call failed; see the server's log for details"
     details = {name: value for name, value in error.details.items() if name in _FOR_RETRIES}
     return RpcError(error.code, message, details, executed=answer.executed)
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
-    """What the caller is told of a declared error with a field that cannot be sent."""
+    """Return the error to send for a declared error with a field that cannot be serialized."""
     return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem}")
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
-    """The declared class as which an error is sent: its own, or the nearest base class."""
+    """Return the codec for an error's class or its nearest declared base class, or None if it is undeclared."""
     if codec.errors:
         for cls in type(error).__mro__:
             declared = codec.errors.get(cls.__name__)
@@ -119,15 +119,15 @@ def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
 
 
 def how_to_declare(error: BaseException) -> str:
-    """A hint for the log, where a `ServiceError` was raised that the method does not declare."""
+    """Return a hint for the log if `error` is a `ServiceError` that the method does not declare."""
     if not isinstance(error, ServiceError):
         return ""
     name = type(error).__name__
-    return f"; to have it arrive as itself, list it in the interface: @rpcfw.method(raises=[{name}])"
+    return f"; to send it to the caller, declare it in the interface: @rpcfw.method(raises=[{name}])"
 
 
 def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
-    """An error of a subclass as one of the declared class, without what only the subclass has."""
+    """Convert an error of a subclass to the declared class, dropping the subclass's extra data."""
     if dataclasses.is_dataclass(declared.error) or all(isinstance(arg, _PLAIN) for arg in error.args):
         return declared.decode(declared.encode(error))
-    return declared.error(str(error))  # UnicodeDecodeError has all that it could not decode
+    return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

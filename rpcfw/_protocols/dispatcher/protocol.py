@@ -1,4 +1,4 @@
-"""What a protocol has to implement so that a server can start and end it."""
+"""The interface through which a server starts and stops an additional protocol."""
 
 from __future__ import annotations
 
@@ -9,24 +9,33 @@ from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
 
 
 class ServerProtocol(Protocol):
-    """Another way to a server's methods, beside its own endpoints: ``rpcfw.serve(Shop(), protocols=[Http(8080)])``.
+    """An additional protocol that exposes a server's methods, such as HTTP.
 
-    The server starts, drains and closes it with its own. One object belongs to one server.
+    The server starts, drains and closes the protocol together with its own listeners. Use each instance with only one
+    server.
+
+    Example:
+        ```python
+        server = rpcfw.serve(Shop(), protocols=[MyHttpProtocol(port=8080)])
+        ```
     """
 
     @property
     def endpoints(self) -> Sequence[str]:
-        """Where it listens, as URLs, with the actual ports once it has started."""
+        """The URLs that the protocol listens on. After `start`, they contain the actual port numbers."""
         ...
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
-        """Listen, and give calls to the dispatcher. What this raises, `Server.start` raises; `close` follows."""
+        """Start listening and pass calls to the dispatcher.
+
+        If this raises, the server calls `close` and the exception propagates from `Server.start`.
+        """
 
     async def drain(self) -> None:
-        """Listen no more, and ask clients to make their next calls elsewhere.
+        """Stop listening and ask clients to send new calls elsewhere.
 
-        The server waits for this, and then for the calls in progress. It cancels either when its grace is over.
+        The server waits for this method and then for the calls in progress. It cancels both when the grace period ends.
         """
 
     async def close(self) -> None:
-        """Close the links. No call is in progress any more. Also called after a failed start."""
+        """Close all connections. Called once no calls are in progress, and also after a failed start."""

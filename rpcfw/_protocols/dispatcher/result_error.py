@@ -1,4 +1,4 @@
-"""The errors for results that are not of the declared type: the log gets their values, the caller does not."""
+"""Errors for results that do not match their declared type. The values are logged but not sent to the caller."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ logger = get_logger("rpcfw")
 
 
 def result_error(codec: MethodCodec, handler: Handler, error: Exception, result: Any = ...) -> RpcError:
-    """What to raise when a result, or an item of a stream, cannot be encoded as what is declared.
+    """Return the error for a result or stream item that cannot be encoded as its declared type.
 
-    Its values are for the log alone: nothing says that the caller may see them.
+    The value is only logged, because the caller may not be allowed to see it.
 
     Args:
-        codec: of the method.
-        handler: gave the result; without middleware.
-        error: what the codec raised.
-        result: what the method returned; left out for an item.
+        codec: the method's codec.
+        handler: the handler that returned the result, without middleware.
+        error: the exception raised by the codec.
+        result: the method's return value. Omit it for a stream item.
     """
     plan, declared = codec.items_out or codec.result, label(codec.spec.result)
     problem = plan.encoding_error(error, result)
@@ -35,7 +35,7 @@ def result_error(codec: MethodCodec, handler: Handler, error: Exception, result:
 
 
 def no_stream_error(codec: MethodCodec, handler: Handler, result: Any) -> RpcError:
-    """What to raise when a method that streams has returned something else. Arguments as for `result_error`."""
+    """Return the error for a streaming method that did not return an async iterator."""
     problem = (
         f"the result must be an async iterator, not {type(result).__name__}; write `async def` with a `yield`"
     )
@@ -50,7 +50,7 @@ def _log(codec: MethodCodec, handler: Handler, problem: str, declared: str) -> N
 
 
 def _source_of(handler: Any) -> str:
-    """The user's function behind a handler, and where it is written."""
+    """Return the name and source location of the user function behind a handler."""
     function = inspect.unwrap(getattr(handler, "function", handler))
     function = getattr(function, "__func__", function)
     code = getattr(function, "__code__", None)

@@ -13,18 +13,18 @@ from typing import Any, Final, TypeVar
 T = TypeVar("T")
 
 STARTS_AT_ONCE: Final = sys.version_info >= (3, 12)
-"""Whether `start_task` begins with the handler before it returns."""
+"""Whether `start_task` starts the handler eagerly, before it returns."""
 
 
 class HandlerTask(asyncio.Task[T]):
-    """A task that begins with its handler even if it is cancelled before.
+    """A task that starts its handler even if it is cancelled first.
 
-    asyncio does not enter a coroutine whose task is cancelled before its first step, not even for its `finally`. Where
-    a handler cancels all tasks, the calls that came with its own would never be answered, and count forever.
+    If a task is cancelled before its first step, asyncio never enters the coroutine, so no `finally` block runs. If one
+    handler cancelled all tasks, calls from the same batch would never be answered and would count as running forever.
     """
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """See `asyncio.Task.cancel`. A handler that has not begun is cancelled where it first waits."""
+        """Cancel the task. A handler that has not started is cancelled when it first suspends."""
         if self.done() or has_begun(self):
             return super().cancel(msg)
         self.get_loop().call_soon(self.cancel, msg, context=self._context_to_wait_in())
@@ -35,38 +35,38 @@ class HandlerTask(asyncio.Task[T]):
 
 
 def has_begun(task: asyncio.Task[Any]) -> bool:
-    """Whether a task has made its first step."""
+    """Return whether a task has run its first step."""
     run: Any = task.get_coro()
     return inspect.getcoroutinestate(run) != inspect.CORO_CREATED
 
 
 def drop(task: asyncio.Task[Any]) -> None:
-    """End a task that has not begun. Its handler will never run."""
+    """Cancel a task that has not started, so that its handler never runs."""
     asyncio.Task.cancel(task)
 
 
 if sys.version_info >= (3, 12):
-    # at once until the handler first waits: no trip through the loop when it never does
+    # Run eagerly until the handler first suspends. A handler that never suspends needs no loop iteration.
     start_task: Callable[..., asyncio.Task[Any]] = functools.partial(asyncio.Task, eager_start=True)
 else:
     start_task: Callable[..., asyncio.Task[Any]] = HandlerTask
-"""Runs a handler: takes the coroutine, `loop`, `name` and `context`."""
+"""Starts a handler's task. Takes the coroutine, `loop`, `name` and `context`."""
 
 
 def may_nest() -> bool:
-    """Whether a handler may run the loop until something else is done, as nest_asyncio allows.
+    """Return whether nest_asyncio is active, which lets a handler run the event loop recursively.
 
-    One that was started by a read would keep its connection from being read meanwhile.
+    If such a handler were started eagerly during a read, it would block further reads on its connection.
     """
     return getattr(asyncio, "_nest_patched", False)
 
 
 def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Callable[..., asyncio.Task[Any]]:
-    """How handlers are started on a loop: `start_task`, unless the loop brings its own way as simulated ones do.
+    """Return the function that starts handlers on a loop. Simulated loops provide their own.
 
     Args:
-        loop: where they run.
-        late: begin in the next turn of the loop.
+        loop: the loop that runs the handlers.
+        late: start handlers in the next loop iteration instead of eagerly.
     """
     own: Callable[..., asyncio.Task[Any]] | None = getattr(loop, "start_task", None)
     if own is None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 MAX_CONNECTIONS = 64
 """The maximum number of connections; further ones are closed at once."""
 CONNECTION_S = 5.0
-"""The longest time for one connection, whether the client is active or not."""
+"""The maximum lifetime of a connection, whether or not the client is active."""
 _SWEEP_S = 1.0
 _MAX_LINE_BYTES = 2048
 _MAX_HEADERS = 64
@@ -30,13 +30,13 @@ _HEADERS = {"Cache-Control": "no-cache, no-store", "X-Content-Type-Options": "no
 
 
 class PageServer:
-    """Answers GET and HEAD requests on its own port. Use it as ``async with``.
+    """An HTTP server for GET and HEAD requests on a separate port. Use it with `async with`.
 
     Args:
-        listen: host and port; port 0 asks for a free one.
-        pages: the functions that answer, by path.
-        what: a word for the pages in error messages: "probes".
-        connection_s: the longest time for one connection, in seconds.
+        listen: the host and port. Port 0 selects a free port.
+        pages: the handler for each path.
+        what: the name of the pages in error messages, such as "probes".
+        connection_s: the maximum lifetime of a connection, in seconds.
 
     Raises:
         ValueError: `listen` is not a host and a port.
@@ -63,7 +63,7 @@ class PageServer:
 
     @property
     def address(self) -> str:
-        """Host and port, the actual one once it listens: ``127.0.0.1:8080``."""
+        """The host and port, such as `127.0.0.1:8080`. Once the server is listening, this has the actual port."""
         endpoint = self._listen if self._sockets is None else self._sockets.endpoint
         return endpoint.address.removeprefix("tcp://")
 
@@ -125,13 +125,13 @@ class PageServer:
         if request.path not in self._pages:
             response = web.Response(
                 status=404,
-                text=f"there is no such page; there are {', '.join(self._pages)}\n",
+                text=f"page not found; available pages: {', '.join(self._pages)}\n",
                 headers=_HEADERS,
             )
         elif request.method not in ("GET", "HEAD"):
             response = web.Response(
                 status=405,
-                text="only GET and HEAD are answered\n",
+                text="only GET and HEAD are allowed\n",
                 headers={**_HEADERS, "Allow": "GET, HEAD"},
             )
         else:

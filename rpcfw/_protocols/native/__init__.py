@@ -1,1 +1,1 @@
-"""rpcfw's native protocol, which turns calls into frames on a connection and back."""
+"""rpcfw's native protocol, which sends calls as frames over a connection."""

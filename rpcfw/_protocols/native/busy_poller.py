@@ -1,10 +1,11 @@
-"""Busy polling: the loop looks for the next frame for a while before it sleeps, where that makes calls faster.
+"""Busy polling: the event loop briefly polls for the next frame before it sleeps, if that reduces latency.
 
-To sleep and be woken costs both sides tens of microseconds, more than many calls take. Polling for as long as sleeping
-would cost, and only then sleeping, costs at most twice the optimum (Karlin et al., "Competitive randomized algorithms
-for non-uniform problems", 1990); mutexes, schedulers and virtual machines do the same. Where waking up is cheap,
-polling gains nothing. So waits with and without it are timed, with the processor time that they take, and compared. No
-I/O happens here.
+Sleeping and waking cost both sides tens of microseconds, which is more than many calls take. Polling for as long as a
+sleep would cost, and only then sleeping, costs at most twice the optimum (Karlin et al., "Competitive randomized
+algorithms for non-uniform problems", 1990). Mutexes, schedulers and virtual machines use the same strategy.
+
+Polling gains nothing if waking up is cheap, so this module compares wait times and CPU time with and without it. It
+performs no I/O.
 """
 
 from __future__ import annotations
@@ -20,46 +21,46 @@ from time import perf_counter, thread_time
 from rpcfw._core.speedups import PollPause
 
 DEFAULT_TURNS = 64
-_PAYS_FROM = 8
-"""Polling was worth it when at least this number of frames came before it ended."""
+_MIN_FRAMES = 8
+"""The minimum number of frames that a polling period must receive to count as worthwhile."""
 _SAMPLES = 32
-"""The number of waits for a frame that are timed with polling, and without, to compare their medians."""
+"""The number of waits to time in each mode before comparing their medians."""
 _FEWEST_SAMPLES = 8
-_WORTH = 0.8
-"""Polling must make waits shorter than this part of those without it, since it keeps a core busy."""
+_MAX_TIME_RATIO = 0.8
+"""Polling keeps a core busy, so it must reduce the wait time to less than this fraction."""
 _MOST_WORK = 1.3
-"""The most processor time that a frame may take with polling, as a multiple of that without."""
+"""The maximum CPU time per frame with polling, as a multiple of the time without it."""
 _COMPARED_EVERY = 16_384
-"""After this number of frames, polling is compared with sleeping again."""
+"""The number of frames after which polling is compared with sleeping again."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 64, 65_536
-"""The number of writes before the next attempt; doubled each time that polling was not worth it."""
+"""The number of writes before polling is tried again. It doubles each time that polling does not help."""
 _LONG_YIELD_S = 10e-6
-"""Yielding the core takes a tenth of that when nobody else wants it; an interrupt may lengthen one now and then."""
+"""A longer yield means that another process wants the core. An uncontended yield takes a tenth of this."""
 _LARGE_FOLD = 4
 _LARGE_WRITES = 8
-"""Polling lasts this many times longer while large messages are sent or received, and for some writes after them."""
+"""Polling lasts `_LARGE_FOLD` times longer during large messages, and for `_LARGE_WRITES` writes after them."""
 _MAX_LONG_YIELDS, _FORGOTTEN_EVERY = 3, 32
-"""The number of long yields that end the polling, and the number of frames after which they are forgotten."""
+"""The number of long yields that stop polling (an interrupt may cause one), and the frames between count resets."""
 
 
 def _no_yield() -> None:
-    """Where the system cannot be asked to let others run."""
+    """Do nothing. Used on platforms without `os.sched_yield`."""
 
 
 _yield_core: Callable[[], None] = getattr(os, "sched_yield", _no_yield)
 
 
 class _Record:
-    """Whether polling has been worth it.
+    """Measurements that show whether polling helps.
 
     Attributes:
-        pause: how many writes pass before the next.
-        longer: the same for the one after that, if the next is not worth it.
-        asleep: the waits for frames without polling, in seconds.
-        awake: the waits with polling; None once they have been compared.
-        work_from: processor time when the waits of one kind began to be timed.
-        work_asleep_s: the processor time of the waits without polling.
-        patience_s: how long to poll for the next frame: the longest wait without polling.
+        pause: the number of writes before polling starts again.
+        longer: the current backoff, from which the next `pause` is computed if polling does not help.
+        asleep: the wait times without polling, in seconds.
+        awake: the wait times with polling, or None once they have been compared.
+        work_from: the CPU time at the start of the current series of samples.
+        work_asleep_s: the CPU time used during the samples without polling.
+        patience_s: how long to poll for the next frame. This is the longest wait measured without polling.
     """
 
     __slots__ = ("asleep", "awake", "longer", "patience_s", "pause", "work_asleep_s", "work_from")
@@ -72,32 +73,32 @@ class _Record:
         self.patience_s = math.inf
 
     def begin(self) -> None:
-        """Polling begins."""
+        """Record the start of a polling period."""
         if self.awake is not None:
             now = thread_time()
             self.work_asleep_s, self.work_from = now - self.work_from, now
 
     def is_worth_it(self) -> bool:
-        """Whether polling makes waits shorter, at little more processor time. True as long as that is not known."""
+        """Return whether polling shortens waits at little extra CPU cost. True until there are enough samples."""
         if self.awake is None or len(self.asleep) < _FEWEST_SAMPLES:
             return True
         self.patience_s = max(self.asleep)
         work_s = (thread_time() - self.work_from) / len(self.awake)
         is_cheap = work_s <= _MOST_WORK * self.work_asleep_s / len(self.asleep)
-        return is_cheap and _median(self.awake) < _WORTH * _median(self.asleep)
+        return is_cheap and _median(self.awake) < _MAX_TIME_RATIO * _median(self.asleep)
 
     def pay(self) -> None:
-        """It was worth it: poll again from the next write on."""
+        """Reset the backoff after polling helped, so that it resumes at the next write."""
         self.longer = _FIRST_PAUSE
 
     def wait(self) -> None:
-        """It was not worth it: the pause before the next time is doubled."""
+        """Double the backoff after polling did not help."""
         self.longer = min(2 * self.longer, _LONGEST_PAUSE)
         self.pause = self.longer
         self.compare()
 
     def compare(self) -> None:
-        """Time waits again, first without polling."""
+        """Discard the samples and measure again, starting without polling."""
         self.asleep, self.awake = [], []
         self.patience_s = math.inf
 
@@ -107,15 +108,15 @@ def _median(values: list[float]) -> float:
 
 
 class BusyPoller(PollPause):
-    """Keeps the loop awake for a few turns after each write; shared by all connections of a client or server.
+    """Keeps the event loop awake for a few iterations after each write. One is shared by a client's or server's links.
 
-    It begins after some calls of `expect`, and goes on as long as it makes waits shorter at little more processor time.
-    It ends when no frame came for `turns` turns, or for as long as waits without polling last, or when another process
-    wants the core. After polling that was not worth it there is a pause, longer each time. While large messages are
-    sent or received it takes four times as many turns, and is judged separately.
+    Polling starts after a number of `expect` calls and continues while it shortens waits at little extra CPU cost. It
+    stops if no frame arrives within `turns` iterations or within the longest wait measured without polling, or if
+    another process needs the core. If polling did not help, it backs off exponentially. During large messages it lasts
+    four times as long and is measured separately.
 
     Args:
-        turns: how many turns of the loop to look for frames, about a microsecond and a half each; 0: never.
+        turns: the number of loop iterations to poll for, at about 1.5 microseconds each. 0 disables polling.
     """
 
     __slots__ = ("_active", "_charged", "_context", "_fresh", "_heard", "_large", "_large_left", "_left",
@@ -128,7 +129,7 @@ class BusyPoller(PollPause):
         self._turns = turns
         self.left = 0 if turns else sys.maxsize
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._context = contextvars.Context()  # its own, or it would keep that of the call that began it
+        self._context = contextvars.Context()  # avoids keeping a call's context alive
         self._active = False
         self._fresh = False
         self._left = 0
@@ -140,11 +141,11 @@ class BusyPoller(PollPause):
         self._over = False
         self._quiet_from = 0.0
         self._small, self._large = _Record(), _Record()
-        self._record = self._small  # the one that counts now
-        self._charged = self._small  # the one of the polling in progress
+        self._record = self._small  # the record for the current message size
+        self._charged = self._small  # the record of the current polling period
 
     def expect(self) -> None:
-        """Something was written, so an answer may come soon."""
+        """Record a write, which means that a response may arrive soon."""
         if self.left:
             self.left -= 1
             return
@@ -170,7 +171,7 @@ class BusyPoller(PollPause):
             try:
                 self._loop = asyncio.get_running_loop()
             except RuntimeError:
-                return  # between two runs of the loop, where a stream was dropped
+                return  # a stream was dropped while the loop was not running
             self._active, self._left, self._heard, self._long_yields = True, self._limit, 0, 0
             self._fresh = True
             self._charged = self._record
@@ -180,7 +181,7 @@ class BusyPoller(PollPause):
             self._loop.call_soon(self._turn, context=self._context)
 
     def large(self) -> None:
-        """Part of a large message was written or read: the other side takes as long for what comes next."""
+        """Record that part of a large message was written or read, so the peer's next frame will take longer."""
         if not self._turns:
             return
         self._record.pause += self.left
@@ -190,7 +191,7 @@ class BusyPoller(PollPause):
         self._left = self._limit
 
     def heard(self) -> None:
-        """Something came."""
+        """Record that data was received."""
         if self._written_at:
             self._time_wait()
         if self._active:
@@ -224,7 +225,7 @@ class BusyPoller(PollPause):
             self._active = self._over = False
             return
         left = self._left = self._left - 1
-        if self._fresh:  # something was heard or written in the last turn
+        if self._fresh:  # data was received or written in the last iteration
             self._fresh = False
             self._quiet_from = 0.0
         else:
@@ -242,7 +243,7 @@ class BusyPoller(PollPause):
     def _end(self) -> None:
         self._active = False
         record = self._charged
-        if self._long_yields == _MAX_LONG_YIELDS or self._heard < _PAYS_FROM:
+        if self._long_yields == _MAX_LONG_YIELDS or self._heard < _MIN_FRAMES:
             record.wait()
         else:
             record.pay()

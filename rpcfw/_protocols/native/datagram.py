@@ -1,7 +1,7 @@
-"""Calls over datagrams: one-way calls and heartbeats, each in one datagram, without a handshake.
+"""One-way calls and heartbeats over datagrams, with one frame per datagram and no handshake.
 
-A request carries the name of its method, since no numbers were agreed on. A call that wants a reply is refused. A lost
-datagram is a lost call. Whether an endpoint takes datagrams or connections is decided here, for clients and servers.
+Each request carries its method name, because no method numbers were negotiated. Calls that expect a reply are rejected,
+and a lost datagram means a lost call. This module also decides whether an endpoint uses datagrams or connections.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ SCHEME: Final = "udp"
 
 
 def has_transport(endpoint: Endpoint, transports: Mapping[str, Transport]) -> bool:
-    """Whether an endpoint can be used with these transports. Datagrams need none of them."""
+    """Return whether an endpoint can be used with these transports. Datagram endpoints need no transport."""
     return endpoint.scheme in transports or endpoint.scheme == SCHEME
 
 
@@ -56,18 +56,18 @@ def channel_to(
     shared: Shared,
     on_change: Callable[[], None] | None = None,
 ) -> Channel | DatagramChannel:
-    """A client's channel to an endpoint that `has_transport`; the arguments are those of `Channel`."""
+    """Create a client's channel to an endpoint that passes `has_transport`. See `Channel` for the arguments."""
     transport = transports.get(endpoint.scheme)
     return DatagramChannel(endpoint) if transport is None else Channel(endpoint, transport, shared, on_change)
 
 
 class DatagramChannel:
-    """The client's end: a node for one-way calls."""
+    """A client's channel for one-way calls over datagrams."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.in_flight = 0
-        self.sole = None  # a `Channel` without a connection has the same
+        self.sole = None  # like a `Channel` without a connection
         self._link: DatagramLink | None = None
         self._receiver = _Pongs()
         self._pings = 0
@@ -75,13 +75,13 @@ class DatagramChannel:
         self._opening = asyncio.Lock()
 
     def handler(self, call: Call) -> Awaitable[Any]:
-        """Send a one-way call. Raises RpcError UNIMPLEMENTED for any other."""
+        """Send a one-way call. Raises RpcError UNIMPLEMENTED for any other call."""
         return self._send(call)
 
     __call__ = handler
 
     async def ping(self) -> float:
-        """The round trip of a heartbeat in seconds. Use a timeout: it waits for ever if a datagram is lost."""
+        """Return the round-trip time in seconds. Use a timeout, because this waits forever if a datagram is lost."""
         link, loop = await self._opened(), asyncio.get_running_loop()
         self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
         waiter = self._receiver.waiting[number] = loop.create_future()
@@ -103,7 +103,7 @@ class DatagramChannel:
         if not spec.oneway:
             raise RpcError(
                 Code.UNIMPLEMENTED,
-                f"{spec.path} wants a reply, and {self.endpoint.address} carries one-way calls only; use tcp:// for it",
+                f"{spec.path} expects a reply, but {self.endpoint.address} carries one-way calls only; use tcp://",
                 executed=False,
             )
         link = await self._opened()
@@ -143,14 +143,14 @@ class _Pongs(asyncio.DatagramProtocol):
 
 
 class DatagramServer(asyncio.DatagramProtocol):
-    """The server's end: answers heartbeats and runs one-way calls, within the limits of the whole server."""
+    """Answers heartbeats and runs one-way calls from datagrams, within the server's limits."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._transport: asyncio.DatagramTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport  # type: ignore[assignment]  # a datagram endpoint's
+        self._transport = transport  # type: ignore[assignment]  # always a datagram transport
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         try:
@@ -182,10 +182,10 @@ class DatagramServer(asyncio.DatagramProtocol):
 
         def read(method: ServedMethod) -> Any:
             if not method.spec.oneway:
-                message = f"{method.spec.path} wants a reply, and datagrams carry one-way calls only"
+                message = f"{method.spec.path} expects a reply, but datagrams carry one-way calls only"
                 raise RpcError(Code.UNIMPLEMENTED, message)
             if self._dispatcher.draining:
-                raise RpcError(Code.RESOURCE_EXHAUSTED, "the server takes no more calls")
+                raise RpcError(Code.RESOURCE_EXHAUSTED, "the server is not accepting new calls")
             plan = method.codec.arguments
             try:
                 return plan.decode(rest)
@@ -214,7 +214,7 @@ class Datagrams:
         return tuple(listener.endpoint for listener in self._listening)
 
     async def listen(self, endpoint: Endpoint) -> None:
-        """Listen at an endpoint."""
+        """Listen on an endpoint."""
         listener = await DatagramTransport().listen(endpoint, lambda: DatagramServer(self._dispatcher))
         self._listening.append(listener)
 

@@ -1,6 +1,6 @@
-"""Turns exceptions into error replies, and back. What a caller is told of an exception is decided in `dispatcher`.
+"""Encodes exceptions as error replies and decodes them. `dispatcher` decides which details a caller receives.
 
-A declared error is sent as its name and fields, and raised as itself at the caller.
+A declared error is sent as its name and fields, and the caller raises it with its original type.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ import msgpack
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.containers import ContainersError, check_containers
 from rpcfw._core.method_codec import MethodCodec
-from rpcfw._protocols.dispatcher.outcomes import told, unsendable, untellable
+from rpcfw._protocols.dispatcher.outcomes import caller_error, unreadable_exception, unsendable
 from rpcfw._protocols.native.wire.frames import pack_error, unpack_error
 from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError
 
 _DECLARED = "declared"
 _FIELDS = "fields"
 _MAX_CONTAINERS = 10_000
-"""How many lists and maps the details of an error may hold."""
+"""The maximum number of lists and maps in an error's details."""
 
 
 def pack_failure(codec: MethodCodec, error: BaseException, *, dev: bool) -> bytes:
-    """The body of the error reply for what a handler raised. Never raises, whatever that is."""
-    return pack_told(codec, told(codec, error, dev=dev))
+    """Return the body of the error reply for a handler's exception. Never raises."""
+    return pack_caller_error(codec, caller_error(codec, error, dev=dev))
 
 
-def pack_told(codec: MethodCodec, error: Exception) -> bytes:
-    """The body of the error reply for what a caller is told: an `RpcError`, or an error that the method declares."""
+def pack_caller_error(codec: MethodCodec, error: Exception) -> bytes:
+    """Return the body of the error reply for an `RpcError` or an error that the method declares."""
     name = type(error).__name__
     try:
         if isinstance(error, RpcError):
@@ -39,11 +39,11 @@ def pack_told(codec: MethodCodec, error: Exception) -> bytes:
     except MessageError as problem:
         return pack_error(unsendable(codec, error, problem))
     except Exception as problem:
-        return pack_error(untellable(codec, error, problem))
+        return pack_error(unreadable_exception(codec, error, problem))
 
 
 def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: bool) -> Exception:
-    """The exception for an error reply: the declared error itself, or an `RpcError`."""
+    """Decode an error reply into the declared error type or an `RpcError`."""
     try:
         check_containers(body, _MAX_CONTAINERS)
     except ContainersError as problem:

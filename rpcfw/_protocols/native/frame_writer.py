@@ -1,9 +1,9 @@
-"""Writes the frames of a connection: small ones joined into few writes, large messages in chunks between them.
+"""Writes a connection's frames. Small frames are batched, and large messages are sent in chunks between them.
 
-All frames of a loop turn go out in one write at its end, or earlier, in batches of a size that follows from the last
-read (see `expect`). So a lone call is written at once, and under load neither side waits for the other's whole turn.
-Where its `WritePacer` finds early writes slower, a client writes all calls of a turn together. Large messages go out
-chunk by chunk, in turns, behind the small frames, and are never copied.
+The frames of one loop iteration are written together at its end, or earlier in batches whose size depends on the last
+read (see `expect`). A single call is therefore written immediately, and under load neither side waits for the other's
+whole iteration. A client disables early writes if its `WritePacer` measures that they are slower. Large messages take
+turns, have lower priority than small frames, and are never copied.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from rpcfw.transport import Link, vectored_write
 
 _MAX_JOINED = 64
 _SIMILAR = 4
-"""With plain calls alone, neither side sends more than this many times as many frames as the other."""
+"""With only unary calls, neither side sends more than this multiple of the other side's frames."""
 COPIED_BYTES = 16 * 1024
-"""Bodies below this are joined with their neighbours; larger ones are handed to the link as they are."""
+"""Bodies below this size are copied into one buffer. Larger ones are passed to the link without copying."""
 _CHUNKS_PER_TURN = 4
-"""The most chunks in a loop turn. They go in one write if the link has taken as many before without having to wait."""
+"""The maximum number of chunks per loop iteration. They share one write if the link has kept up with that before."""
 _LARGEST_FRAME_BYTES = 256 * 1024
-"""Larger messages go in chunks even where the peer takes larger frames: one large frame would hold up other calls."""
+"""Larger messages are chunked even if the peer accepts larger frames, so that they do not delay other calls."""
 _pack = HEADER.pack
 
 _Header = tuple[int, int, int, int, int]
 
 
 class _Bulk:
-    """A large message being sent: its frame's header, what is left of it, and who waits for its end."""
+    """A large message being sent: its header, its remaining parts, and a future for its completion."""
 
     __slots__ = ("done", "header", "parts", "size", "started", "total")
 
@@ -49,7 +49,7 @@ class _Bulk:
         self.done: asyncio.Future[bool] | None = None
 
     def take(self, count: int) -> list[memoryview]:
-        """The next `count` bytes, as views."""
+        """Remove the next `count` bytes and return them as views."""
         taken = []
         self.size -= count
         while count:
@@ -66,9 +66,9 @@ class FrameWriter(WriteBatcher):
     """The sending side of one connection.
 
     Attributes:
-        limits: the peer's settings; this side's own hold until its HELLO has come.
-        congested: the link's buffer is full; callers should wait with `ready` before they queue more.
-        unsent: once the link is gone, the streams whose REQUEST was never written.
+        limits: the peer's limits. This side's limits apply until the peer's HELLO arrives.
+        congested: whether the link's buffer is full. If so, callers should await `ready` before queueing more.
+        unsent: after the link has closed, the streams whose REQUEST was never written.
     """
 
     __slots__ = ("_bulk", "_bulk_of", "_burst", "_pumping", "_read_number", "_waiting", "limits", "unsent")
@@ -82,14 +82,14 @@ class FrameWriter(WriteBatcher):
         pacer: WritePacer | None = None,
     ) -> None:
         self._loop = loop
-        # the connection's own, as the timers would keep that of a call
+        # Use the connection's context, so that callbacks do not keep a call's context alive.
         self._context = contextvars.copy_context()
         self._link = link
         self._write_parts = vectored_write(link)
         self.limits = limits
         self._poller = poller or BusyPoller(0)
         self._pacer = pacer
-        self._read_number = 0  # of the last read here, among those of all connections of a client
+        self._read_number = 0  # the client-wide sequence number of this connection's last read
         self.queue: list[Buffer] = []
         self._sent = 0
         self.batch = PARTS
@@ -105,7 +105,7 @@ class FrameWriter(WriteBatcher):
         self._waiting: list[asyncio.Future[None]] = []
 
     def send(self, kind: int, flags: int, method: int, stream: int, extra: int, body: Encoded = b"") -> None:
-        """Queue a frame; a body beyond the peer's frame limit goes in chunks."""
+        """Queue a frame. A body that exceeds the peer's frame limit is sent in chunks."""
         if type(body) is bytes and len(body) < COPIED_BYTES:
             self.send_small(kind, flags, method, stream, extra, body)
             return
@@ -116,11 +116,11 @@ class FrameWriter(WriteBatcher):
             self.schedule()
 
     def expect(self, frames: int, *, alone: bool = True) -> None:
-        """One read brought this number of frames, and about as many will soon be sent: choose when to write.
+        """Choose the batch size after a read of `frames` frames, assuming that about as many will be sent soon.
 
-        Of several connections that are used by turns, each writes all frames of a turn together. The others keep both
-        sides busy meanwhile, and more writes would take longer than the calls. A client notices by its `WritePacer`
-        whether there are any; a server is told whether this connection is `alone`.
+        If several connections are in use, each writes once per loop iteration. The other connections keep both sides
+        busy, and extra writes would cost more than the calls. A client detects this through its `WritePacer`. A server
+        passes `alone`, which is true if this is its only connection.
         """
         sent, pacer = self._sent, self._pacer
         self._sent = 0
@@ -132,7 +132,7 @@ class FrameWriter(WriteBatcher):
             alone = pacer.read_number == self._read_number
             pacer.read_number = self._read_number = pacer.read_number + 1
             if most > 1 or pacer.is_timing:
-                # each reply is counted; what a stream sends, or brings, is written as ever
+                # Every reply is counted, but stream traffic keeps the usual batch size.
                 joins = pacer.joins(frames) and most > 1 and sent <= _SIMILAR * frames
         if not alone:
             wanted = MAX_BATCH
@@ -143,35 +143,35 @@ class FrameWriter(WriteBatcher):
         self.batch = wanted * PARTS
 
     def pause(self) -> None:
-        """The link's buffer is full."""
+        """Stop writing, because the link's buffer is full."""
         self.congested = True
 
     def resume(self) -> None:
-        """The link takes bytes again."""
+        """Resume writing after the link's buffer has drained."""
         self.congested = False
         self.flush()
         if not self.congested:
-            self._release()  # before the next chunk, which may fill the link again: small calls go between chunks
+            self._release()  # wake small calls first, since the next chunk may fill the link again
             self._schedule_pump()
 
     async def ready(self) -> None:
-        """Wait until the link takes bytes again. Cancelling it is harmless."""
+        """Wait until the link is writable. This is safe to cancel."""
         while self.congested:
-            waiter = self._loop.create_future()  # not a shared one, which would wake a turn too late
+            waiter = self._loop.create_future()  # a shared future would wake one iteration later
             self._waiting.append(waiter)
             await waiter
 
     def is_sending(self, stream: int) -> bool:
-        """Whether a large message of that stream is still on its way out; frames of the stream must wait for it."""
+        """Return whether a large message is being sent on a stream. The stream's other frames must wait for it."""
         return stream in self._bulk_of
 
     async def sent(self, stream: int) -> bool:
-        """Wait until the large message of that stream is written; False when it was dropped or the link was lost."""
+        """Wait until a stream's large message is written. Returns False if it was dropped or the link was lost."""
         bulk = self._bulk_of.get(stream)
         return True if bulk is None else await asyncio.shield(self._end_of(bulk))
 
     def when_sent(self, stream: int, callback: Callable[[], None]) -> None:
-        """Call back once the large message of that stream, which is being sent, is out or given up."""
+        """Call `callback` when the large message being sent on a stream has been written or dropped."""
         self._end_of(self._bulk_of[stream]).add_done_callback(lambda _: callback())
 
     def _end_of(self, bulk: _Bulk) -> asyncio.Future[bool]:
@@ -181,7 +181,7 @@ class FrameWriter(WriteBatcher):
         return done
 
     def drop(self, stream: int) -> bool:
-        """Forget the large message of a stream; True when part of it was sent, so that the peer must be told."""
+        """Discard a stream's large message. Returns True if part of it was sent, so the peer must be notified."""
         bulk = self._bulk_of.pop(stream, None)
         if bulk is None:
             return False
@@ -190,7 +190,7 @@ class FrameWriter(WriteBatcher):
         return bulk.started
 
     def close(self) -> None:
-        """The link is gone: drop what is queued, and wake all that wait."""
+        """Discard all queued data and wake all waiters after the link has closed."""
         self.unsent = self._unsent()
         self._closed = True
         self.congested = False
@@ -202,9 +202,9 @@ class FrameWriter(WriteBatcher):
         self._release()
 
     def _unsent(self) -> frozenset[int]:
-        """The streams whose REQUEST waits to be written, and has not been so in part."""
+        """Return the streams whose REQUEST is queued and has not been partly written."""
         streams = {bulk.header[3] for bulk in self._bulk if bulk.header[0] == REQUEST and not bulk.started}
-        more = 0  # of the frame that has begun
+        more = 0  # bytes remaining in the current frame
         for part in [part for part in self.queue if part]:
             if not more:
                 length, kind, _, _, stream, _ = HEADER.unpack_from(part)
@@ -216,11 +216,11 @@ class FrameWriter(WriteBatcher):
 
     @property
     def backlog(self) -> int:
-        """Bytes of the frames that wait to be written; large messages wait beside them."""
+        """The number of bytes in queued frames, excluding chunked messages."""
         return sum(map(len, self.queue))
 
     def is_empty(self) -> bool:
-        """Whether all that was sent has been handed to the link."""
+        """Return whether all queued data has been passed to the link."""
         return not self.queue and not self._bulk
 
     def _queue_large(self, header: _Header, body: Encoded) -> None:
@@ -246,7 +246,7 @@ class FrameWriter(WriteBatcher):
         self._pump()
 
     def _pump(self) -> None:
-        """Write a few chunks, one message after the other, while the link takes them."""
+        """Write a few chunks while the link accepts them, alternating between messages."""
         if not self._bulk:
             return
         self.flush()
@@ -260,9 +260,9 @@ class FrameWriter(WriteBatcher):
         self._schedule_pump()
 
     def _write_chunks(self, count: int) -> None:
-        """Write up to `count` chunks at once, of one message as long as it has some, so that it is done with soon.
+        """Write up to `count` chunks at once. They come from one message if possible, so that it finishes early.
 
-        Twice as many are tried next while the link takes all of them, one when it does not.
+        The burst size doubles while the link accepts all chunks, and drops to one when it does not.
         """
         parts: list[Buffer] = []
         finished: list[_Bulk] = []
@@ -287,14 +287,14 @@ class FrameWriter(WriteBatcher):
             self._finish(bulk, whole=True)
 
     def _take_chunk(self, bulk: _Bulk, parts: list[Buffer]) -> bool:
-        """Add the next part of a message to `parts`; whether that was the last."""
+        """Append the next chunk of a message to `parts`, and return whether the message is complete."""
         kind, flags, method, stream, extra = bulk.header
         limit = min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
         if bulk.size > limit:
             bulk.started = True
             parts += [_pack(limit, CHUNK, 0, 0, stream, bulk.total), *bulk.take(limit)]
             if bulk.size >= min(limit, COPIED_BYTES):
-                return False  # what little is left goes with the last chunk
+                return False  # a small remainder is sent together with the last chunk
         parts += [_pack(bulk.size, kind, flags, method, stream, extra), *bulk.take(bulk.size)]
         return True
 

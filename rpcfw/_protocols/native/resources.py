@@ -1,4 +1,4 @@
-"""What all connections of a client or server share: memory, the read buffer, and how the loop waits."""
+"""Resources shared by all connections of a client or server: memory budget, read buffer and busy poller."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def _scratch() -> memoryview:
 
 @dataclasses.dataclass(slots=True)
 class Resources:
-    """Shared by the connections of one owner, all on one loop.
+    """Resources shared by the connections of one client or server, which all run on the same loop.
 
     Attributes:
-        budget: memory for large messages.
-        poller: looks out for frames a little longer before the loop sleeps.
-        pacer: a client's, says when the calls of its only connection are written.
-        scratch: read buffer; one is enough, as each read is handled at once.
-        links: how many are open now.
+        budget: the memory budget for large messages.
+        poller: briefly polls for frames before the loop sleeps.
+        pacer: on a client, decides when the calls on a single connection are written.
+        scratch: the read buffer. One is enough, because each read is processed immediately.
+        links: the number of open links.
     """
 
     budget: Budget

@@ -1,6 +1,6 @@
-"""What both ends of a connection have in common: they read frames, answer pings, notice a dead peer, and close.
+"""The logic shared by both ends of a connection: reading frames, answering pings, keepalive and closing.
 
-A session knows no calls. It gives each frame to the handler of its type, which the owner sets.
+A session is independent of calls. It passes each frame to the handler that its owner has set for that frame type.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from rpcfw.transport import Link, broken, peer_subject
 logger = get_logger("rpcfw")
 
 PING_S = "ping_s"
-"""In the load that a peer sends with a PONG: the shortest interval between pings that it permits."""
+"""The key in a PONG's load report for the minimum ping interval that the peer allows."""
 MAX_PING_S = 60.0
-"""The longest interval that a peer may ask for. With a longer one, a dead link would not be noticed."""
+"""The maximum ping interval that a peer may request. With a longer one, a dead link would go unnoticed."""
 _WRITE_HIGH_BYTES = 256 * 1024
 _LINGER_S = 5.0
-"""How long a closed link may take to deliver what was written before."""
+"""How long a closed link may take to flush its buffered data."""
 
 
 def _unknown(flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-    raise ProtocolError("a frame of an unknown type came")
+    raise ProtocolError("received a frame of an unknown type")
 
 
 def _name_of(link: Link) -> str:
-    """The peer's address, for logs; behind TLS also the subject of its certificate."""
+    """Return the peer's address for logging. With TLS it includes the certificate subject."""
     name = link.get_extra_info("peername")
     address = f"{name[0]}:{name[1]}" if isinstance(name, tuple) else str(name or "a local peer")
     subject = peer_subject(link)
@@ -50,21 +50,21 @@ def _name_of(link: Link) -> str:
 
 
 class Session(Receiver, asyncio.BufferedProtocol):
-    """One end of a connection, made before its link exists and told about it by the loop.
+    """One end of a connection. It is created before its link, which the event loop passes to `connection_made`.
 
     Args:
-        resources: shared with the other sessions of the same owner.
-        settings: what this side accepts.
-        max_hello_bytes: largest HELLO taken from a stranger.
-        on_open: called once the link is there.
-        on_lost: called once at the end with the reason, a sentence, and what broke the link, if anything did.
-        on_congestion: called when the link takes no more for now.
+        resources: shared with the other sessions of the same client or server.
+        settings: the size limits of this side.
+        max_hello_bytes: the maximum size of the peer's HELLO.
+        on_open: called once when the link is established.
+        on_lost: called once when the session ends, with a readable reason and the exception, if there was one.
+        on_congestion: called when the link's write buffer is full.
 
     Attributes:
-        context: the context variables as they were when the connection was opened. Only copies of it are entered.
+        context: the context variables at the time the connection was opened. Only copies of it are entered.
     """
 
-    # they are read for every call, and Python is slower with this number of attributes in a dict
+    # Attributes are read for every call, and slots are faster than a dict with this many entries.
     __slots__ = ("_gone", "_lingering", "_liveness", "_on_congestion", "_on_lost", "_on_open", "_ping_guard", "_pings",
                  "_progress", "_progress_at", "_reason", "_timer", "_until_gone", "_waiting_pongs",
                  "_waits_for_reader", "budget", "context", "link", "load", "on_pong", "peer_certificate", "peer_load",
@@ -115,7 +115,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._lingering: asyncio.TimerHandle | None = None
         self._gone = False
-        # made only when needed, as it is large and few connections need it
+        # Created on demand, because it is large and few connections need it.
         self._until_gone: asyncio.Event | None = None
         self._pings = 0
         self._waiting_pongs: dict[int, asyncio.Future[float]] = {}
@@ -135,39 +135,40 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._handlers = known + [_unknown] * (256 - len(known))
 
     def replace_handler(self, kind: int, handler: OnFrame) -> None:
-        """Give the frames of one type to another handler from now on, also those that are being read."""
+        """Replace the handler for one frame type. This also affects the remaining frames of the current read."""
         if self._handlers:
             self._handlers[kind] = handler
 
     def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:
-        """Ping a silent peer every `interval_s` seconds, give it up `timeout_s` seconds after an unanswered one."""
+        """Ping the peer after `interval_s` seconds of silence, and close if it does not answer within `timeout_s`."""
         self._liveness = Liveness(interval_s or math.inf, timeout_s, self._loop.time())
-        self._schedule_look()
+        self._schedule_keepalive()
 
     def wait_for_reader(self) -> None:
-        """Read nothing from a peer that does not read: servers only, or both sides would wait for each other.
+        """Enable backpressure: stop reading from a peer that does not read its replies.
 
-        Otherwise the replies to a client that does not read could use all memory. Large replies do not count here, as
-        the budget limits them. Keepalive closes the connection of a client that never reads again.
+        Only servers may use this, or both sides could wait for each other. Without it, queued replies could exhaust
+        memory. Large replies are not counted, because the budget limits them. If the client never reads again,
+        keepalive closes the connection.
         """
         self._waits_for_reader = True
 
     @property
     def reason(self) -> str:
-        """Why the connection ended; empty while it has not."""
+        """The reason why the connection ended, or an empty string while it is open."""
         return self._reason or ""
 
     def guard_pings(self, min_interval_s: float) -> None:
-        """Send a peer away that pings more often."""
+        """Disconnect the peer if it keeps pinging more often than every `min_interval_s` seconds."""
         self._ping_guard = PingGuard(min_interval_s)
 
     def beat(self) -> None:
-        """Send a ping and wait for nothing: its answer shows in `heard_at` and `peer_load`, and calls `on_pong`."""
+        """Send a ping without waiting. The response updates `heard_at` and `peer_load`, and calls `on_pong`."""
         self._pings = (self._pings + 1) & 0xFFFF_FFFF
         self.writer.send(PING, 0, 0, 0, self._pings)
 
     async def ping(self) -> float:
-        """One round trip, in seconds. Raises ConnectionError when the link is gone."""
+        """Return the round-trip time in seconds. Raises ConnectionError if the link is closed."""
         if self.closed:
             raise ConnectionError(self._reason or "the connection is closed")
         self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
@@ -180,7 +181,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self._waiting_pongs.pop(number, None)
 
     def fail(self, code: Code, reason: str) -> None:
-        """End the connection because the peer broke a rule: tell it which, then close."""
+        """Send a GOAWAY that describes the peer's violation, and close the connection."""
         if not self.closed:
             self._reason = self._reason or reason
             self.go_away(code, reason)
@@ -188,26 +189,26 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self._lost(None)
 
     def go_away(self, code: Code, reason: str) -> None:
-        """Tell the peer to open no more calls here."""
+        """Ask the peer not to start new calls on this connection."""
         if not self.closed:
             self.writer.send(GOAWAY, 0, 0, 0, int(code), reason.encode()[:1000])
 
     def close(self, reason: str) -> None:
-        """Write what is queued and close the link."""
+        """Flush the queued frames and close the link."""
         if not self.closed:
             self._reason = self._reason or reason
             self._close_link()
             self._lost(None)
 
     def abort(self, reason: str) -> None:
-        """Close the link at once; what was not written is lost."""
+        """Close the link immediately, discarding unwritten data."""
         if not self.closed:
             self._reason = self._reason or reason
             self.link.abort()
             self._lost(None)
 
     async def wait_closed(self) -> None:
-        """Wait until the link is gone, and with it what was written has been delivered or given up."""
+        """Wait until the link has closed and its buffered data has been sent or discarded."""
         if not self._gone:
             if self._until_gone is None:
                 self._until_gone = asyncio.Event()
@@ -215,11 +216,11 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def receiving(self) -> bool:
-        """Whether part of a message has come, and the rest has not."""
+        """Whether a message has been partly received."""
         return self._reader.progress != 0
 
     def is_stalled(self, patience_s: float) -> bool:
-        """Whether a message that is arriving has made no progress for this long. Ask at intervals."""
+        """Return whether an incoming message has made no progress for `patience_s` seconds. Call this periodically."""
         progress, now = self._reader.progress, self._loop.time()
         if progress == 0 or progress != self._progress:
             self._progress, self._progress_at = progress, now
@@ -227,10 +228,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def head(self) -> bytes:
-        """What goes before the body of a frame with the flag PARTED, while that is handled."""
+        """The prefix of the body of the PARTED frame that is currently being handled."""
         return self._reader.head
 
-    # asyncio's side
+    # asyncio protocol methods
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.link = transport  # type: ignore[assignment]  # every transport's link is a Link
@@ -239,7 +240,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.peer_certificate = self.link.get_extra_info("peercert") or {}
         pacer = self._resources.pacer
         if self.link.get_extra_info("socket") is None:
-            # both sides run in this process, on the same loop
+            # Both sides run on the same loop in this process.
             self._poller, pacer = BusyPoller(0), None
         self.writer = FrameWriter(self._loop, self.link, self.settings, self._poller, pacer)
         self._resources.links += 1
@@ -259,7 +260,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         if reader.is_in_large_message:
             self._poller.large()
         if reader.error is not None:
-            problem = str(reader.error)  # whose traceback has this session, which a log may keep
+            problem = str(reader.error)  # a log record could keep the error, and so this session, alive
             logger.warning("connection with %s: %s", self.peer_name, problem)
             self.fail(Code.INVALID_ARGUMENT, problem)
         elif self.writer.congested and self._waits_for_reader:
@@ -282,7 +283,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.context.copy().run(self.link.resume_reading)
         self.writer.resume()
 
-    # heartbeat
+    # Heartbeats
 
     def _ping(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if self._ping_guard is not None and not self._ping_guard.ping(self._loop.time()):
@@ -308,7 +309,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         if self.on_pong is not None:
             self.on_pong()
 
-    def _schedule_look(self) -> None:
+    def _schedule_keepalive(self) -> None:
         assert self._liveness is not None
         at = self._liveness.next_look()
         if at != math.inf and not self.closed:
@@ -320,14 +321,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         liveness.heard(self.heard_at)
         verdict = liveness.look(now)
         if verdict is Verdict.LOST:
-            self.abort(f"no sign of life for {liveness.interval_s + liveness.timeout_s:g} s")
+            self.abort(f"no data from the peer for {liveness.interval_s + liveness.timeout_s:g} s")
             return
         if verdict is Verdict.PING:
             self.beat()
-        self._schedule_look()
+        self._schedule_keepalive()
 
     def _close_link(self) -> None:
-        """Hand what is queued to the link and close it; a peer that does not read holds that up only for a while."""
+        """Flush and close the link. If the peer does not read, abort it after `_LINGER_S` seconds."""
         self.writer.congested = False
         self.writer.flush()
         self._lingering = self._loop.call_later(_LINGER_S, self.link.abort)

@@ -1,4 +1,4 @@
-"""The two ends of a stream of items: the sender sends as far as its credit goes, the receiver grants credit."""
+"""The two ends of a stream, with credit-based flow control: the receiver grants credit, and the sender spends it."""
 
 from __future__ import annotations
 
@@ -20,28 +20,31 @@ from rpcfw._protocols.native.wire.window import ReceiveWindow, SendWindow, cost_
 from rpcfw.errors import Code, ProtocolError, RpcError
 
 HELD_BYTES = 64 * 1024
-"""Messages of at least this size count against the memory budget for as long as they are held."""
+"""Messages of at least this size count against the memory budget while they are held."""
 _BATCH_ITEMS = 64
 _ENOUGH_BYTES = 8 * 1024
 _MOST_ITEMS = 256
-"""Only tiny items go in batches of more than `_BATCH_ITEMS`. Where each item is several objects, a larger batch makes
-Python's garbage collector run at the receiver, as it does after about 700 new objects."""
+"""The batch limit for tiny items. Other items are limited to `_BATCH_ITEMS`.
+
+If each item has several objects, larger batches trigger the receiver's garbage collector, which runs after about 700
+new objects.
+"""
 _BATCH_BYTES = 32 * 1024
 _BATCH_S = 0.005
-"""If the last batch is older than this, an item is sent at once: the producer may compute without awaiting."""
+"""If the last batch is older than this, the next item is sent immediately, since the producer may never await."""
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
-"""How wide the length of an array is, where it does not stand in the head itself."""
+"""The size of the length field for each msgpack array type that has one."""
 
 
 class ItemSender:
-    """Sends what an async iterator yields, in batches, as far as the credit goes.
+    """Sends the items of an async iterator in batches, as far as the credit allows.
 
     Items are encoded when they are yielded, so the producer may reuse its objects. A batch is sent when it is full,
-    when the producer awaits something, or when the previous one is `_BATCH_S` old. The first item is sent at once.
+    when the producer awaits something, or when the previous one is `_BATCH_S` old. The first item is sent immediately.
 
     Attributes:
-        traffic: is told what is sent, if there are observers.
+        traffic: records the sent items if there are observers.
     """
 
     __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_loop", "_over", "_plan", "_scheduled", "_stream",
@@ -62,8 +65,9 @@ class ItemSender:
         self.traffic: Traffic | None = None
 
     async def send_all(self, items: AsyncIterable[Any]) -> None:
-        """Send all items. The iterator is closed when this ends, however it ends. Raises what the iterator raises,
-        and MessageError for an item that cannot be serialized.
+        """Send all items, and always close the iterator afterwards.
+
+        Exceptions from the iterator propagate. Raises MessageError if an item cannot be serialized.
         """
         window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
         iterator, clock = aiter(items), self._clock
@@ -71,7 +75,7 @@ class ItemSender:
         try:
             async for item in iterator:
                 try:
-                    data: Any = encode(item)  # bytes: items are never sent in parts
+                    data: Any = encode(item)  # always bytes, since items are never sent in parts
                 except Exception as error:
                     raise self._plan.encoding_error(error, item) from error
                 size += len(data)
@@ -97,7 +101,7 @@ class ItemSender:
                     await self._send_batch()
             await self._send_batch()
         except Exception:
-            await self._send_batch()  # what was yielded before still arrives
+            await self._send_batch()  # deliver the items yielded before the error
             raise
         finally:
             batch.clear()
@@ -106,7 +110,7 @@ class ItemSender:
                 await close()
 
     def grant(self, credit: int) -> None:
-        """The receiver has consumed. Raises ProtocolError for an absurd credit."""
+        """Add credit from the receiver. Raises ProtocolError if the amount is invalid."""
         self._window.grant(credit)
         if self._granted is not None and self._window.credit > 0:
             if not self._granted.done():
@@ -114,17 +118,19 @@ class ItemSender:
             self._granted = None
 
     def stop(self) -> None:
-        """The stream was reset: send nothing more of it."""
+        """Stop sending, because the stream was reset."""
         self._over = True
 
     def _check_size(self, size: int, most: int) -> None:
         if size > most:
             limit = most + _ARRAY_HEAD_BYTES
-            message = f"a stream item of {size:,} bytes is over the {limit:,} that the peer accepts; cut it in pieces"
+            message = (
+                f"a stream item of {size:,} bytes is over the {limit:,} that the peer accepts; split it up"
+            )
             raise RpcError(Code.RESOURCE_EXHAUSTED, message)
 
     async def _send_batch(self) -> None:
-        """Send what is there, in its turn: a large message of this stream goes out whole before the next begins."""
+        """Send the current batch. A large message on this stream must finish before the next one starts."""
         writer, stream = self._writer, self._stream
         if writer.is_sending(stream):
             await writer.sent(stream)
@@ -165,23 +171,23 @@ class ItemSender:
 
 
 class ItemReceiver:
-    """Holds what came of a stream until it is iterated over, and grants credit for what was taken.
+    """Buffers a stream's incoming items, and grants credit as they are consumed.
 
-    Items are validated when they are taken, those of large batches on arrival. Memory is bounded by the window, and
-    large batches count against the budget until they are consumed. Made for one consumer.
+    Items are validated when they are consumed, except that large batches are validated on arrival. The window bounds
+    memory use, and large batches count against the budget until they are consumed. This class is designed for a single
+    consumer.
 
     Args:
-        plan: of the items.
-        path: the method's name, for errors.
-        window_bytes: credit of the stream at its start.
-        budget: memory for large messages.
+        plan: decodes the items.
+        path: the method name, for error messages.
+        window_bytes: the stream's initial credit.
+        budget: the memory budget for large messages.
         grant: sends credit to the peer.
-        abandon: called when the stream ends early on this side because of an item that does not fit; it may return
-            another error to tell the consumer.
+        abandon: called when an invalid item ends the stream early. It may return a different error for the consumer.
 
     Attributes:
-        arrived: how many items have come.
-        traffic: is told of them, if there are observers.
+        arrived: the number of items received.
+        traffic: records the received items if there are observers.
     """
 
     __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_taken",
@@ -211,18 +217,18 @@ class ItemReceiver:
         self._waiters = Notifier()
 
     def take(self, body: bytes | memoryview, count: int, *, kept: bool) -> RpcError | None:
-        """A batch came; returns why it cannot be used, if so.
+        """Buffer an incoming batch. Returns an error if the batch is unusable, and None otherwise.
 
-        A small one is decoded when it is taken: the objects of a whole window, made here, would make the
-        collector run over and over, and would be out of the cache when they are used.
+        Small batches are decoded when they are consumed. Decoding a whole window here would trigger the garbage
+        collector repeatedly, and the objects would leave the CPU cache before they are used.
 
         Args:
-            body: the batch, empty where the reader had no memory for it.
-            count: how many items it says to have.
-            kept: whether the reader had memory for it.
+            body: the batch, which is empty if the reader had no memory for it.
+            count: the number of items according to the frame header.
+            kept: whether the reader had memory for the batch.
 
         Raises:
-            ProtocolError: it came without credit, or does not hold as many items as it says.
+            ProtocolError: the batch was sent without credit, or does not contain `count` items.
         """
         size = len(body)
         cost = cost_of(size, count)
@@ -233,7 +239,7 @@ class ItemReceiver:
         if not kept or (held and not self._budget.take(held)):
             used, limit = self._budget.used, self._budget.limit
             message = (
-                f"{self._path}: an item found no memory; large messages hold {used:,} of the {limit:,} bytes "
+                f"{self._path}: not enough memory for an item; large messages hold {used:,} of the {limit:,} bytes "
                 "of max_memory_bytes here"
             )
             return RpcError(Code.RESOURCE_EXHAUSTED, message)
@@ -249,7 +255,7 @@ class ItemReceiver:
         length = _length_of(body) if batch is body else len(batch)
         if length != count:
             self._budget.give(held)
-            raise ProtocolError(f"{self._path}: a batch of {length:,} items says that it has {count:,}")
+            raise ProtocolError(f"{self._path}: a batch of {length:,} items declares a count of {count:,}")
         self.arrived += count
         if self.traffic is not None:
             self.traffic.items(count, size, is_sent=False)
@@ -258,31 +264,31 @@ class ItemReceiver:
         return None
 
     def end(self, error: BaseException | None = None) -> None:
-        """Nothing more comes; what is here is still delivered, then the error is raised."""
+        """Mark the end of the stream. Buffered items are still delivered, and then `error` is raised."""
         if not self._ended:
             self._ended, self._error = True, error
             self._waiters.notify()
 
     def end_with(self, call: asyncio.Future[Any]) -> None:
-        """End as a call has ended: a done-callback."""
+        """End the stream with the outcome of a call's future. Use this as a done callback."""
         self.end(None if call.cancelled() else call.exception())
 
     def drop(self) -> None:
-        """The call is over: nothing here is delivered any more, and a consumer that still waits is told so."""
+        """Discard the buffered items because the call has ended. A waiting consumer receives CANCELLED."""
         self._discard()
         self.end(RpcError(Code.CANCELLED, f"{self._path}: the call ended before its stream did"))
 
     def items(self) -> Items:
-        """The items in order."""
+        """Return an async iterator over the items."""
         return Items(_Received(self))
 
     async def next_batch(self) -> Batch | None:
-        """The next items as they came, or None at the end: `raise_end` tells how it ended.
+        """Return the next batch, or None at the end of the stream. `raise_end` then reports how it ended.
 
-        A batch counts as taken when the next is asked for. Cancelling this loses nothing.
+        A batch counts as consumed when the next one is requested. Cancelling this call loses no items.
         """
         while True:
-            taken, self._taken = self._taken, 0  # also what another reader took while this one waited
+            taken, self._taken = self._taken, 0  # includes what another reader took in the meantime
             if taken:
                 granted = self._window.consume(taken)
                 if granted and not self._ended:
@@ -298,7 +304,7 @@ class ItemReceiver:
 
     def raise_end(self) -> NoReturn:
         """Raise the error that the stream ended with, once, or StopAsyncIteration."""
-        # forget it: its traceback will have frames that have this receiver
+        # Clear the error to avoid a cycle, because its traceback will reference this receiver.
         error, self._error = self._error, None
         try:
             raise error or StopAsyncIteration
@@ -306,7 +312,7 @@ class ItemReceiver:
             del error
 
     def leave(self) -> None:
-        """The consumer wants no more. A reader that waits for an item all the same is told so."""
+        """Close the stream from the consumer's side. A reader that is still waiting receives CANCELLED."""
         self._discard()
         if not self._ended and self._waiters:
             self._error = RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before its end")
@@ -314,7 +320,7 @@ class ItemReceiver:
         self._waiters.notify()
 
     def _decoded(self, body: bytes | memoryview) -> Batch | None:
-        """A batch that is taken; where an item does not fit, what came before it, and nothing after it counts."""
+        """Decode a batch. If an item is invalid, return the items before it and end the stream with an error."""
         try:
             items: list[Any] = self._plan.decode(body)
         except Exception as error:
@@ -336,7 +342,7 @@ class ItemReceiver:
 
 
 class _Received:
-    """The batches that a receiver holds."""
+    """An async iterator over a receiver's batches."""
 
     __slots__ = ("_receiver",)
     cancel_safe = True
@@ -358,7 +364,7 @@ class _Received:
 
 
 def _length_of(body: bytes | memoryview) -> int:
-    """How many values the array has that a batch is; 0 where it is none."""
+    """Return the length of the msgpack array in `body`, or 0 if it is not an array."""
     head = body[0] if len(body) else 0
     if head & 0xF0 == 0x90:
         return head & 0x0F

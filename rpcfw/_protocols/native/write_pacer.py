@@ -1,9 +1,9 @@
-"""Decides whether a client with many calls in flight writes some of them early, or all of a loop turn together.
+"""Decides whether a busy client writes some calls early, or writes all calls of a loop iteration together.
 
-Where client and server have a core each, the server works on the first calls while the client makes the rest, so early
-writes are better. Where they share a core, each early write only makes the system switch between the two. A process
-cannot see which is the case, and it changes. So both ways are timed in turn, and the quicker one is kept for a while.
-No I/O happens here.
+If client and server each have a core, early writes are faster, because the server handles the first calls while the
+client prepares the rest. If they share a core, each early write only causes a context switch. A process cannot detect
+which case applies, and it may change, so this module times both strategies and keeps the faster one for a while. It
+performs no I/O.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from statistics import median
 from time import perf_counter
 
 _SETTLING_READS = 4
-"""After a change, the first replies answer calls that were written the other way."""
+"""The number of reads to ignore after a switch, because their replies belong to the previous strategy."""
 _TIMED_READS, _TIMINGS = 12, 8
-"""How many reads are timed together, and how many timings of each way are compared."""
-_WORTH = 0.93
-"""Joined writes must bring replies in less than this part of the time: what is measured varies."""
+"""The number of reads per sample, and the number of samples per strategy."""
+_MAX_TIME_RATIO = 0.93
+"""Batched writes must take less than this fraction of the time. The margin allows for measurement noise."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 4096, 262_144
-"""How many replies come before the next comparison; four times as many after each that changes nothing."""
+"""The number of replies between comparisons. It grows fourfold after each comparison with the same outcome."""
 
 
 class WritePacer:
-    """Finds the better way by the time that replies take, over all connections of a client that have a socket.
+    """Selects the faster write strategy from the reply times on all socket connections of a client.
 
     Args:
-        clock: gives seconds.
+        clock: returns the time in seconds.
 
     Attributes:
-        is_timing: both ways are compared now, so each reply counts.
-        read_number: of the last read. By it a connection finds out whether others have read since it did.
+        is_timing: whether a comparison is in progress, in which case every reply must be reported.
+        read_number: the sequence number of the last read. A connection uses it to detect reads by other connections.
     """
 
     __slots__ = ("_clock", "_frames", "_is_joining", "_kept", "_longer", "_pause", "_reads", "_since",
@@ -42,10 +42,10 @@ class WritePacer:
         self._pause = self._longer = _FIRST_PAUSE
         self._reads = self._frames = self.read_number = 0
         self._since = 0.0
-        self._timings: tuple[list[float], list[float]] = ([], [])  # of early writes, of joined ones
+        self._timings: tuple[list[float], list[float]] = ([], [])  # early writes, batched writes
 
     def joins(self, frames: int) -> bool:
-        """A read brought this number of replies: whether the calls that follow are written together."""
+        """Record a read of `frames` replies, and return whether to write the next calls together."""
         if self._pause > 0:
             self._pause -= frames
             self.is_timing = self._pause <= 0
@@ -65,7 +65,7 @@ class WritePacer:
         timings.append((self._clock() - self._since) / max(self._frames, 1))
         self._reads, self._is_joining = 0, not self._is_joining
         if min(len(early), len(joined)) == _TIMINGS:
-            self._is_joining = median(joined) < _WORTH * median(early)
+            self._is_joining = median(joined) < _MAX_TIME_RATIO * median(early)
             is_new = self._is_joining != self._kept
             self._kept = self._is_joining
             self._pause = self._longer = _FIRST_PAUSE if is_new else min(4 * self._longer, _LONGEST_PAUSE)

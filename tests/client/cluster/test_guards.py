@@ -374,5 +374,5 @@ async def test_a_listener_that_raises_harms_nobody(caplog: pytest.LogCaptureFixt
     )
     fleet.place.clients.append(client)
     assert await client.stub(Desk).who() == "a"
-    assert "the listener of cluster events raised an error" in caplog.text
+    assert "the cluster event listener raised an exception" in caplog.text
     await fleet.close()

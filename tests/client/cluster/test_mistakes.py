@@ -146,7 +146,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     # stubs and routes
     (
         lambda: connect().stub("shop.Inventory"),
-        "not of its name: write stub(Inventory); without the class, rpcfw.generic",
+        "not its name: write stub(Inventory); to call methods by name, use rpcfw.generic",
     ),
     (lambda: route(pinned=7000), "pinned=7000 is not an address"),
 ]

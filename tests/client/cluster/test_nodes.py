@@ -289,7 +289,7 @@ async def test_endpoints_of_a_scheme_that_the_client_lacks_are_passed_over(
         desk = fleet.connect().stub(Desk)
         with caplog.at_level(logging.WARNING):
             assert await shares(desk, 5) == {"a": 5}
-        assert "tcp://127.0.0.1:1 is passed over: this client has mem:// only" in caplog.text
+        assert "ignoring tcp://127.0.0.1:1: this client only supports mem://" in caplog.text
     await fleet.close()
 
 

@@ -45,7 +45,7 @@ def node_with(outlier: Outlier) -> Node:
     peer = cast(Peer, MadeUpPeer("mem://a"))
     node = Node(peer, registration, options, outlier, lambda node, now: None, lambda *told: None)
     call(node, 0.0)  # the first, whose latency does not count
-    node.tell_outlier(0.0)
+    node.report_successes(0.0)
     cast(Any, outlier).told.clear()
     return node
 
@@ -64,10 +64,10 @@ async def test_calls_that_ended_well_are_told_together_and_once() -> None:
     for begun in (1.0, 2.0, 3.0):
         call(node, begun)
     assert outlier.told == []
-    node.tell_outlier(4.0)
-    node.tell_outlier(5.0)
+    node.report_successes(4.0)
+    node.report_successes(5.0)
     call(node, 6.0)
-    node.tell_outlier(7.0)
+    node.report_successes(7.0)
     assert outlier.told == [(4.0, 0.75, 3), (7.0, 0.25, 1)]
 
 
@@ -78,11 +78,11 @@ async def test_of_calls_that_end_while_a_node_is_out_nothing_is_told() -> None:
     node.set_ejected(2.0, True)
     assert outlier.told == [(2.0, 0.25, 1)]
     call(node, 3.0)
-    node.tell_outlier(4.0)
+    node.report_successes(4.0)
     call(node, 5.0)
     node.set_ejected(6.0, False)
     call(node, 7.0, took_s=0.5)
-    node.tell_outlier(8.0)
+    node.report_successes(8.0)
     assert outlier.told == [(2.0, 0.25, 1), (8.0, 0.5, 1)]
     assert node.statistics.peak_s == 0.5, "nothing was known of it when it came back"
 
@@ -92,7 +92,7 @@ async def test_of_a_run_of_the_server_that_has_ended_nothing_is_told() -> None:
     node = node_with(outlier := Listener())
     call(node, 1.0)
     node.reset()
-    node.tell_outlier(2.0)
+    node.report_successes(2.0)
     assert outlier.told == []
 
 

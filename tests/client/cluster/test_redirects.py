@@ -190,9 +190,7 @@ async def test_two_that_name_each_other_are_asked_a_few_times() -> None:
 async def test_calls_go_only_to_nodes_that_the_client_was_given_unless_it_lets_them() -> None:
     async with Group("a", "b", "evil") as group:
         async with group.connect("a", "b") as client:
-            with pytest.raises(
-                Redirect, match=r"mem://evil is none of the nodes that this client knows: mem://a"
-            ):
+            with pytest.raises(Redirect, match=r"mem://evil is not one of this client's nodes: mem://a"):
                 await client.stub(Ledger).add(1)
         assert "evil" not in group.asked
         async with group.connect("a") as client:
@@ -202,7 +200,7 @@ async def test_calls_go_only_to_nodes_that_the_client_was_given_unless_it_lets_t
                 await client.stub(Ledger).add(1)
         assert "evil" not in group.asked
         async with group.connect("a", cluster={"redirect_to": lambda at: at.host == "b"}) as client:
-            with pytest.raises(Redirect, match="redirect_to does not let calls go there"):
+            with pytest.raises(Redirect, match="redirect_to does not allow it"):
                 await client.stub(Ledger).add(1)
             assert "evil" not in group.asked
             group.leaders = dict.fromkeys(group.names, "b")

@@ -103,7 +103,7 @@ class MadeUpFleet:
         assert peer.uses == 0
         self.left.append(self.peers.pop(peer.address))
 
-    def tell(self, event: ClusterEvent) -> None:
+    def emit(self, event: ClusterEvent) -> None:
         """Nobody listens."""
 
     def problem(self) -> str:

@@ -33,7 +33,7 @@ def test_a_core_that_was_not_built_is_missed_by_who_asks_for_it_alone(
     monkeypatch.delenv("RPCFW_CORE", raising=False)
     assert choice._compiled() is None
     monkeypatch.setenv("RPCFW_CORE", "compiled")
-    with pytest.raises(ImportError, match="install rpcfw where there is a C compiler"):
+    with pytest.raises(ImportError, match="reinstall rpcfw with a C compiler available"):
         choice._compiled()
 
 
@@ -55,7 +55,7 @@ def test_a_core_that_was_built_from_an_older_source_does_not_run(monkeypatch: py
     monkeypatch.delenv("RPCFW_CORE", raising=False)
     assert choice._compiled() is None
     monkeypatch.setenv("RPCFW_CORE", "compiled")
-    with pytest.raises(ImportError, match="built from another version: install rpcfw again"):
+    with pytest.raises(ImportError, match="built from another version: reinstall rpcfw"):
         choice._compiled()
 
 

@@ -165,7 +165,7 @@ async def test_what_a_connection_logs_is_not_said_to_be_of_the_call_that_opened_
     noting.far[-1].write(frame(99, 0, 0, 0, 0))
     await until(lambda: caplog.records)
     (record,) = caplog.records
-    assert "a frame of an unknown type came" in record.getMessage()
+    assert "received a frame of an unknown type" in record.getMessage()
     assert record.__dict__["who"] == "nobody"
 
 

@@ -179,7 +179,7 @@ async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None
     stuck = [asyncio.create_task(stub.blob(bytes(MB))) for _ in range(2)]
     await until(lambda: connection_of(client).session.writer.congested)
     began = now()
-    with pytest.raises(RpcError, match="took no more bytes before the deadline") as caught:
+    with pytest.raises(RpcError, match="did not accept more data before the deadline") as caught:
         await within(stub, 2).nothing()
     assert (caught.value.code, caught.value.executed) == (Code.DEADLINE_EXCEEDED, False)
     assert now() - began == pytest.approx(2, abs=0.001)

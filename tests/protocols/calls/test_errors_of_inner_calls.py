@@ -61,7 +61,7 @@ async def test_an_outside_caller_does_not_see_where_a_servers_calls_go(
     error = caught.value
     assert (error.code, error.executed) == (Code.UNAVAILABLE, True)
     assert error.message.startswith(
-        "tests.Outer/get: a call that it made has failed; the server's log says where"
+        "tests.Outer/get: a downstream call failed; see the server's log for details"
     )
     assert "secret" not in f"{error}{error.details}"
     assert "/secret/a.sock" in caplog.text
@@ -71,7 +71,7 @@ async def test_nor_does_one_whom_a_middleware_refuses() -> None:
     transports = {"mem": MemoryTransport()}
     server = rpcfw.serve(Inner(), listen="mem://x", limits=QUIET, transports=transports, middleware=[asks])
     async with server, rpcfw.connect("mem://x", transports=transports, retry=None) as client:
-        with pytest.raises(RpcError, match="a call that it made has failed") as caught:
+        with pytest.raises(RpcError, match="a downstream call failed") as caught:
             await client.stub(Inner).get("tea")
     assert caught.value.executed is False  # so it may be made again
     assert "secret" not in str(caught.value)

@@ -184,6 +184,6 @@ async def test_an_error_of_the_leaf_reaches_the_head(place: Place) -> None:
     chain = Chain(place)
     stub = await chain.build()
     await place.servers[0].close()
-    with pytest.raises(RpcError, match="a call that it made has failed") as caught:
+    with pytest.raises(RpcError, match="a downstream call failed") as caught:
         await stub.one("x")
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, True)

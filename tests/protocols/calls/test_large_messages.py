@@ -331,7 +331,7 @@ async def test_a_deadline_ends_a_large_one_way_call_that_waits_for_another_to_ma
     peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
     first = await stuck(peer, stub)
     began = now()
-    with pytest.raises(RpcError, match="took no more bytes before the deadline") as caught:
+    with pytest.raises(RpcError, match="did not accept more data before the deadline") as caught:
         await rpcfw.with_options(stub, timeout_s=2.0).send(bytes(SIZE))
     assert (caught.value.code, caught.value.executed) == (Code.DEADLINE_EXCEEDED, False)
     assert now() - began == pytest.approx(2, abs=0.001)
@@ -430,7 +430,7 @@ async def test_a_peer_that_never_reads_on_fails_a_large_one_way_call_by_its_sile
     options = ConnectionOptions(keepalive_s=15, keepalive_timeout_s=5)
     peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, options=options)
     sending = await stuck(peer, stub)
-    with pytest.raises(RpcError, match="no sign of life for 20 s") as caught:
+    with pytest.raises(RpcError, match="no data from the peer for 20 s") as caught:
         await sending
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, None)
     await hands.close()

@@ -164,7 +164,7 @@ async def test_a_server_that_has_vanished_is_noticed_and_its_calls_fail() -> Non
     await service.diary.until("waiting")
     server_link(place).pause_reading()
     began = now()
-    with pytest.raises(RpcError, match="no sign of life") as caught:
+    with pytest.raises(RpcError, match="no data from the peer") as caught:
         await calling
     assert caught.value.code is Code.UNAVAILABLE
     assert caught.value.executed is None
@@ -234,7 +234,7 @@ def test_keepalive_is_no_more_frequent_than_the_server_bears(least_s: float) -> 
         assert connection_of(client) is connection
         began = now()
         server_link(place).pause_reading()
-        with pytest.raises(RpcError, match="no sign of life"):
+        with pytest.raises(RpcError, match="no data from the peer"):
             await waiting
         assert now() - began < 2 * least_s + 1
         await place.close()

@@ -262,7 +262,7 @@ async def test_memory_for_large_messages_is_refused_beyond_the_budget_and_given_
     peer.write(begun + peer.chunks("blob", blob))
     error = await peer.refusal(peer.last_stream)
     assert (error.code, error.executed) == (Code.RESOURCE_EXHAUSTED, False)
-    assert "of the 5,000,000 bytes this server gives them" in error.message
+    assert "of the 5,000,000 bytes allowed on this server" in error.message
     assert shop.server._resources.budget.used == 2_750_000  # what has come of the other message
     peer.write(frame(RESET, 0, 0, 77, int(Code.CANCELLED)) + peer.chunks("blob", blob))
     assert len(await peer.reply(peer.last_stream)) == 3 * MB
@@ -286,7 +286,7 @@ async def test_large_requests_that_are_refused_give_their_memory_back(opened: Op
 
 async def test_a_large_item_without_memory_for_it_is_refused_by_name(opened: Opened) -> None:
     shop = await opened(max_memory_bytes=1 * MB)
-    with pytest.raises(RpcError, match=r"found no memory.*of the 1,000,000 bytes") as caught:
+    with pytest.raises(RpcError, match=r"not enough memory.*of the 1,000,000 bytes") as caught:
         await shop.bystander.upload(b"", _items(2 * MB))
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     assert await shop.bystander.upload(b"", _items(500_000, 500_000)) == MB
@@ -295,10 +295,10 @@ async def test_a_large_item_without_memory_for_it_is_refused_by_name(opened: Ope
 async def test_a_large_reply_without_memory_for_it_is_refused_by_the_client(here: Place) -> None:
     server = await here.serve(Service())
     stub = here.connect(server, options=ConnectionOptions(max_memory_bytes=MB)).stub(Contract)
-    with pytest.raises(RpcError, match=r"found no memory.*max_memory_bytes") as caught:
+    with pytest.raises(RpcError, match=r"not enough memory.*max_memory_bytes") as caught:
         await stub.blob(bytes(2 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, True)
-    with pytest.raises(RpcError, match=r"found no memory.*max_memory_bytes") as caught:
+    with pytest.raises(RpcError, match=r"not enough memory.*max_memory_bytes") as caught:
         async for _ in stub.blobs([10, 2 * MB]):
             pass
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
@@ -337,7 +337,7 @@ async def test_running_handlers_are_limited_over_all_connections(opened: Opened)
             await peer.write_all(peer.request("one", {"step": "wait"}))
     errors = [await asyncio.wait_for(peers[2].refusal(stream), 5) for stream in (1, 2, 3, 4, 5)]
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
-    assert "11 handlers run on this server, which is its limit" in errors[0].message
+    assert "11 handlers are running, which is this server's limit" in errors[0].message
     await peers[0].close()
     await shop.service.diary.until("cancelled", 5)
 
@@ -393,7 +393,7 @@ async def test_a_reset_handler_counts_until_it_has_ended(opened: Opened) -> None
     await shop.service.diary.until("mending", 5)
     assert shop.server.running == 6
     peer.write(peer.request("nothing", {}))
-    assert "6 handlers run on this server" in (await peer.refusal(6)).message
+    assert "6 handlers are running" in (await peer.refusal(6)).message
     shop.service.mending.set()
     await shop.service.diary.until("mended", 5)
 

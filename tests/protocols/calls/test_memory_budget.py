@@ -162,7 +162,7 @@ async def test_large_replies_that_nobody_reads_are_refused_beyond_the_budget(ope
     assert BUDGET // MB - 1 <= len(given) < ASKED / 2
     assert all(len(blob) == MB for blob in given)
     assert {(error.code, error.executed) for error in errors} == {(Code.RESOURCE_EXHAUSTED, True)}
-    assert "of the 12,000,000 bytes this server gives them; try again later" in errors[0].message
+    assert "of the 12,000,000 bytes allowed on this server; try again later" in errors[0].message
 
 
 @pytest.mark.parametrize("ending", ["read", "closed"])
@@ -218,7 +218,7 @@ async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone
         await stub.size(bytes(8 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
     assert "refused a call of" in caplog.text
-    with pytest.raises(RpcError, match="no memory: the system of this client has none") as caught:
+    with pytest.raises(RpcError, match="the client's system is out of memory") as caught:
         await stub.give(8 * MB)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     assert await stub.size(bytes(MB)) == MB
@@ -248,7 +248,7 @@ async def test_items_that_no_handler_takes_are_refused_beyond_the_budget(opened:
     given, errors = await outcomes(peer, range(1, 21))
     assert given == [ITEM_BYTES] * 4
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
-    hold = "an item found no memory; large messages hold 800,024 of the 1,000,000 bytes of max_memory_bytes"
+    hold = "not enough memory for an item; large messages hold 800,024 of the 1,000,000 bytes of max_memory_bytes"
     assert hold in errors[0].message
     assert await yard.is_free()
 
@@ -265,7 +265,7 @@ async def test_items_for_which_the_reader_had_no_memory_leave_no_trace(opened: O
     peer.write(peer.request("nothing", {}))
     assert await peer.reply(2) is None
     yard.service.gate.set()
-    with pytest.raises(RpcError, match="an item found no memory"):
+    with pytest.raises(RpcError, match="not enough memory for an item"):
         await peer.reply(1)
 
 
@@ -324,7 +324,7 @@ async def test_a_large_batch_that_lies_about_its_count_gives_its_memory_back(ope
         peer.write(peer.request("take_later", {}, flags=0))
         peer.write(items_frame(1, bytes(ITEM_BYTES), b"", count=1))
         _, reason = await peer.farewell()
-        assert "a batch of 2 items says that it has 1" in reason
+        assert "a batch of 2 items declares a count of 1" in reason
         await until(lambda: yard.server.running == 0)
     assert await yard.is_free()
 
@@ -339,7 +339,9 @@ async def test_a_client_refuses_items_it_does_not_take_beyond_its_budget(here: P
         assert len(await anext(streams[-1])) == 1
         for _ in range(3):
             await stub.nothing()  # meanwhile the large item comes
-    with pytest.raises(RpcError, match="an item found no memory; large messages hold 400,012") as caught:
+    with pytest.raises(
+        RpcError, match="not enough memory for an item; large messages hold 400,012"
+    ) as caught:
         await anext(streams[2])
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
     assert len(await anext(streams[1])) == ITEM_BYTES

@@ -214,7 +214,7 @@ async def test_what_is_refused_before_there_is_a_call_is_told(here: Place) -> No
     far.refused.clear()
     waiting = asyncio.create_task(client.stub(Orders).wait())
     await until(lambda: server.running)
-    with pytest.raises(RpcError, match="handlers run"):
+    with pytest.raises(RpcError, match="handlers are running"):
         await connection.get(1)
     waiting.cancel()
     await until(lambda: not server.running)

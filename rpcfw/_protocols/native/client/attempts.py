@@ -1,4 +1,4 @@
-"""The errors of attempts that were not run, and the checks that raise them before a call is sent."""
+"""Errors for attempts that did not run, and the checks that raise them before a call is sent."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 class Unsent(RpcError):
-    """Nothing of an attempt was sent, as its connection was closing or its server does not answer. It is repeated once.
+    """An attempt was not sent because its connection was closing or its server was unresponsive. It is resent once.
 
     Attributes:
-        has_waited: it had waited for its turn on the connection. Such an attempt does not count.
+        has_waited: whether the attempt was queued on the connection. Such attempts do not count towards that limit.
     """
 
     has_waited = False
 
 
 class Abandoned(RpcError):
-    """An attempt was taken back from a server that does not answer. The cluster makes another one."""
+    """An attempt was withdrawn from an unresponsive server. The cluster sends it to another node."""
 
 
 class Repeater(Protocol):
-    """Makes a call again that was not run where it was first sent."""
+    """Resends calls that were not handled by the connection they were first assigned to."""
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Make a call again after it ended with this error."""
+        """Resend a call that failed with `error`."""
         ...
 
 
@@ -45,7 +45,7 @@ def next_attempt(
 
 
 def deadline_passed(call: Call) -> RpcError:
-    """The error of a call that was made too late."""
+    """Return the error for a call whose deadline passed before it was sent."""
     message = f"{call.method.path}: the deadline had passed before the call was sent"
     return RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
 
@@ -54,29 +54,29 @@ _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
 
 
 def has_key(metadata: bytes) -> bool:
-    """Whether packed metadata has an idempotency key, or says which server's memory has that of an earlier attempt."""
+    """Return whether packed metadata has an idempotency key or the cache ID from an earlier attempt."""
     return _KEY_ON_THE_WIRE in metadata or _MEMORY_ON_THE_WIRE in metadata
 
 
 def check_server(call: Call, peer: str, memory: str) -> None:
-    """Refuse a call with a key that this server cannot keep from running twice.
+    """Reject a call with an idempotency key if this server cannot prevent it from running twice.
 
     Args:
-        call: has metadata with a key.
+        call: a call with an idempotency key in its metadata.
         peer: the server's address.
-        memory: names what the server remembers calls in; empty where it does not remember them.
+        memory: the ID of the server's idempotency cache, or an empty string if it has none.
 
     Raises:
-        RpcError: ABORTED where an earlier attempt went to another server, or to this one before a restart.
-            FAILED_PRECONDITION where the caller gave the key, as text, and the server remembers no calls.
+        RpcError: ABORTED if an earlier attempt went to another server, or to this one before a restart.
+            FAILED_PRECONDITION if the caller supplied a string key and the server has no idempotency cache.
     """
     metadata = call.metadata
     known_to = metadata.get(MEMORY)
     if known_to is not None and known_to != memory:
         raise RpcError(
             Code.ABORTED,
-            f"{call.method.path}: what became of the first attempt of this call cannot be known: {peer} "
-            "has been restarted since, or does not remember calls (middleware IdempotencyCache)",
+            f"{call.method.path}: the outcome of the first attempt of this call is unknown: {peer} "
+            "has been restarted or replaced, or has no IdempotencyCache middleware",
             {"outcome": "unknown"},
             origin=Origin.CONNECTION,
         )
@@ -84,7 +84,7 @@ def check_server(call: Call, peer: str, memory: str) -> None:
     if isinstance(key, str) and not memory:
         raise RpcError(
             Code.FAILED_PRECONDITION,
-            f"{call.method.path}: {peer} does not remember calls, so the key {key!r} would not keep this one "
+            f"{call.method.path}: {peer} has no idempotency cache, so the key {key!r} cannot stop this call "
             "from running twice; give the server middleware=[IdempotencyCache()]",
             origin=Origin.CONNECTION,
             executed=False,

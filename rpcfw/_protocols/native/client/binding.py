@@ -1,8 +1,8 @@
-"""Finds the server's method for a call by its name in the handshake, and compares the two where they differ.
+"""Binds a call's method to the server's method of the same name, and checks that the two are compatible.
 
-A fingerprint that differs is not an error yet: the two sides may still read all or most of what the other sends. So the
-server is asked for its schema, once for each service. Only a method whose calls cannot work is refused, by name and
-before its first call.
+Different fingerprints are not necessarily an error, because the two sides may still understand each other. In that case
+the client requests the server's schema, once per service. A method is only rejected if none of its calls can work, and
+this happens before the first call is sent.
 """
 
 from __future__ import annotations
@@ -26,63 +26,71 @@ from rpcfw.errors import Code, RpcError
 logger = get_logger("rpcfw")
 
 Bound = tuple[int, MethodCodec]
-"""A method's number at one server, and its codec."""
+"""A method's number on one server, and its codec."""
 Describe = Callable[[str], Awaitable[Any]]
-"""Asks the server for the schema of a service."""
+"""Requests the schema of a service from the server."""
 
-_KEEPS_ITS_SCHEMA: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.UNIMPLEMENTED, Code.NOT_FOUND)
-"""With these codes a server refuses to describe itself. The call is then made without a comparison."""
-_FOR_THIS_CALLER: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
-"""These depend on the credentials of the call that asked; another call may have better ones."""
-_ASKED_AGAIN_S: Final = 0.2
-"""For this time after such a refusal no other call asks."""
+_SCHEMA_DENIED_CODES: Final = (
+    Code.UNAUTHENTICATED,
+    Code.PERMISSION_DENIED,
+    Code.UNIMPLEMENTED,
+    Code.NOT_FOUND,
+)
+"""The codes with which a server declines to send its schema. The call then proceeds without a comparison."""
+_CREDENTIAL_CODES: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
+"""The codes that depend on the caller's credentials. A later call may have valid ones."""
+_SCHEMA_RETRY_S: Final = 0.2
+"""How long to wait after such a rejection before requesting the schema again."""
 
 
 class Binder:
-    """Finds the methods of one server for one connection.
+    """Binds methods to their numbers on the server of one connection.
 
     Args:
-        peer: the server's address, for errors.
+        peer: the server's address, for error messages.
     """
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
         self._described: dict[str, _Described] = {}
         self._asked: dict[str, asyncio.Event] = {}
-        # Where asking failed once, each call asks for itself, so that none waits for the failures of others.
+        # After a failed request, each call sends its own, so that it does not wait for the failures of others.
         self._failed: set[str] = set()
         self._refused_at: dict[str, float] = {}
 
     async def bind(self, spec: MethodSpec, hello: Hello, describe: Describe, deadline: float) -> Bound:
-        """Find the server's number for a method, and make sure that both sides mean the same by it.
+        """Look up the server's number for a method, and check that both definitions are compatible.
 
         Args:
-            spec: the method as this side knows it.
-            hello: what the server said about itself.
-            describe: asks with the metadata of the call that this is for, since the server may want a login of every
-                call. It is called at most once for each service that differs, unless it fails.
-            deadline: by the loop's clock, for waiting until another call has asked.
+            spec: the client's definition of the method.
+            hello: the server's handshake.
+            describe: requests a schema with the current call's metadata, because the server may require authentication.
+                Unless it fails, it is called at most once for each service that differs.
+            deadline: the loop time until which to wait for another call's schema request.
 
         Raises:
-            RpcError: UNIMPLEMENTED, saying what the server does have, or FAILED_PRECONDITION, naming in what the sides
-                differ that keeps every call from working.
+            RpcError: UNIMPLEMENTED if the server lacks the method, or FAILED_PRECONDITION if the definitions are
+                incompatible. The message lists the available methods or the differences.
         """
         entry = self._entry(spec, hello)
         if (entry.fingerprint, entry.places) == (spec.fingerprint, spec.places) or spec is DESCRIBE:
             return entry.id, codec_of(spec)
         now = asyncio.get_running_loop().time()
-        if now - self._refused_at.get(spec.service, -math.inf) < _ASKED_AGAIN_S:
+        if now - self._refused_at.get(spec.service, -math.inf) < _SCHEMA_RETRY_S:
             return entry.id, codec_of(spec)
         try:
             described = await self._description(spec, describe, deadline)
             self._refused_at.pop(spec.service, None)
         except RpcError as error:
-            if error.code not in _KEEPS_ITS_SCHEMA:
+            if error.code not in _SCHEMA_DENIED_CODES:
                 raise
-            if error.code in _FOR_THIS_CALLER:
+            if error.code in _CREDENTIAL_CODES:
                 self._refused_at[spec.service] = now
             logger.info(
-                "%s differs from the one at %s, which does not say how: %s", spec.path, self._peer, error
+                "%s differs from the one at %s, which did not provide its schema: %s",
+                spec.path,
+                self._peer,
+                error,
             )
             return entry.id, codec_of(spec)
         agreement = self._agreement(spec, described)
@@ -95,14 +103,17 @@ class Binder:
         if not refused:
             logger.info("%s differs from the one at %s, compatibly", spec.path, self._peer)
             return entry.id, codec_of(spec)
-        told = "; ".join(refusal.text for refusal in refused)
+        differences = "; ".join(refusal.text for refusal in refused)
         logger.info(
-            "%s differs from the one at %s, and some values are refused: %s", spec.path, self._peer, told
+            "%s differs from the one at %s, and some values will be rejected: %s",
+            spec.path,
+            self._peer,
+            differences,
         )
         return entry.id, DriftedCodec(codec_of(spec), agreement)
 
     def is_settled(self, spec: MethodSpec) -> bool:
-        """Whether what `bind` has found holds for calls with other credentials too."""
+        """Return whether the result of `bind` also applies to calls with other credentials."""
         return spec.service not in self._refused_at
 
     def _entry(self, spec: MethodSpec, hello: Hello) -> MethodEntry:
@@ -120,7 +131,7 @@ class Binder:
         return entry
 
     async def _description(self, spec: MethodSpec, describe: Describe, deadline: float) -> _Described:
-        """What the server says of a service; calls that need it at the same time wait for the one that asks."""
+        """Return the server's schema for a service. Concurrent calls share one request."""
         service = spec.service
         while service not in self._described:
             asked = self._asked.get(service)
@@ -150,7 +161,7 @@ class Binder:
     def _agreement(self, spec: MethodSpec, described: _Described) -> Agreement:
         try:
             return described.agreement(spec)
-        except Exception as error:  # the description comes from a peer, and may be anything
+        except Exception as error:  # the schema comes from the peer and may be malformed
             problem = f"{type(error).__name__} {error}"
             message = (
                 f"{spec.path} differs at {self._peer}, whose description of it cannot be read: {problem}"
@@ -159,17 +170,17 @@ class Binder:
 
 
 class _Described:
-    """A service as its server describes it, compared with the interfaces that this side has of it."""
+    """A server's schema for one service, with cached comparisons to the client's interfaces."""
 
     def __init__(self, schema: Any) -> None:
         self._schema = schema
         self._comparisons: dict[int, tuple[Mapping[str, Any], Comparison]] = {}
 
     def agreement(self, spec: MethodSpec) -> Agreement:
-        """What the two sides can exchange in calls of a method. Raises anything where the schema is not one."""
+        """Compare both definitions of a method. May raise any exception if the schema is malformed."""
         ours, definitions = described_method(spec)
         found = self._comparisons.get(id(definitions))
-        if found is None:  # kept with the definitions, whose id is that of no others as long as they live
+        if found is None:  # store the definitions too, so that their id cannot be reused
             has_constraints = bool(self._schema.get("constrained"))
             comparison = Comparison(self._schema["definitions"], definitions, constraints=has_constraints)
             found = definitions, comparison

@@ -1,4 +1,4 @@
-"""Calls that wait for their turn, in order, where a server takes no more of them on one connection."""
+"""A FIFO queue for calls that exceed the server's limit on concurrent calls per connection."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 class CallQueue:
-    """The calls that wait at one connection.
+    """The calls waiting for a free slot on one connection.
 
     Args:
-        peer: the endpoint's address, for errors.
-        calls: those in progress.
-        most: how many may wait.
+        peer: the endpoint's address, for error messages.
+        calls: the calls in progress.
+        most: the maximum number of queued calls.
 
     Attributes:
-        limit: how many may be in progress.
+        limit: the maximum number of calls in progress.
     """
 
     def __init__(self, peer: str, calls: Sized, most: int) -> None:
@@ -29,7 +29,7 @@ class CallQueue:
         self._calls = calls
         self._most = most
         self._waiting: OrderedDict[asyncio.Future[bool], Call] = OrderedDict()
-        self._called = 0  # the number of calls whose turn has come, but which are not in progress yet
+        self._called = 0  # calls that were admitted but have not started yet
         self.limit = 0
 
     def __len__(self) -> int:
@@ -37,47 +37,45 @@ class CallQueue:
 
     @property
     def free(self) -> int:
-        """How many calls may begin without waiting."""
+        """The number of calls that can start without waiting."""
         return 0 if self._waiting else max(0, self._left())
 
     async def turn(self, call: Call) -> bool:
-        """Wait until a call may begin. It must begin at once then. Returns False when it is to go elsewhere.
+        """Wait for a free slot, which the caller must use immediately. Returns False if the call should go elsewhere.
 
         Raises:
-            RpcError: RESOURCE_EXHAUSTED when too many wait, DEADLINE_EXCEEDED when its turn does not come in time.
+            RpcError: RESOURCE_EXHAUSTED if the queue is full, or DEADLINE_EXCEEDED if the deadline passes first.
         """
         if len(self._waiting) >= self._most:
-            raise self._error(
-                Code.RESOURCE_EXHAUSTED, call, f"{self._most:,} calls wait for their turn already"
-            )
+            raise self._error(Code.RESOURCE_EXHAUSTED, call, f"{self._most:,} calls are already queued")
         place: asyncio.Future[bool] = self._loop.create_future()
         self._waiting[place] = call
         try:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
                 return await place
         except TimeoutError:
-            what = "the turn of this one did not come before the deadline"
+            what = "the deadline passed while this call was queued"
             raise self._error(Code.DEADLINE_EXCEEDED, call, what) from None
         finally:
             self._called -= place.done() and not place.cancelled()
             self._waiting.pop(place, None)
             if self._waiting:
-                self._loop.call_soon(self.admit)  # this call may yet fail before it is in progress
+                self._loop.call_soon(self.admit)  # this call may still fail before it starts
 
     def admit(self) -> None:
-        """Let those begin whose turn it is."""
+        """Admit queued calls while there are free slots."""
         while self._waiting and self._left() > 0:
             place, _ = self._waiting.popitem(last=False)
             self._call(place, may_begin=True)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
-        """Have some of them go elsewhere."""
+        """Remove the calls that match `which`, so that they can be sent elsewhere."""
         for place in [place for place, call in self._waiting.items() if which(call)]:
             del self._waiting[place]
             self._call(place, may_begin=False)
 
     def dismiss(self) -> None:
-        """Let all calls go on, as the connection takes none any more."""
+        """Wake all queued calls, because the connection no longer accepts calls."""
         self.limit = 1 << 62
         self.admit()
 

@@ -1,6 +1,6 @@
-"""One endpoint as a client uses it: connections are opened when needed, kept, replaced, and closed when idle or old.
+"""A client's connections to one endpoint. They are opened on demand, and closed or replaced when idle or old.
 
-How a connection is opened is in `connector`. Which of several endpoints takes a call is decided above, in `cluster`.
+`connector` opens the connections. `cluster` selects among several endpoints.
 """
 
 from __future__ import annotations
@@ -23,20 +23,21 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
 
 _LEFT_S = 1.0
-"""How long connections without calls outlive a client that was not closed."""
+"""How long idle connections stay open after their client was garbage collected without being closed."""
 _SPREAD_S = 0.25
-"""While a pool is being opened, a call that finds its open connections busy may wait this long for another one."""
+"""How long a call may wait for another connection if the open ones are busy and the pool is still opening."""
 
 
 class Channel(Pool, RetryableHandler):
-    """The connections to one endpoint.
+    """The connection pool for one endpoint.
 
-    It connects at the first call and after a loss. After a failure, calls fail at once until the backoff is over.
+    It connects on the first call and after a connection is lost. After a failed attempt, calls fail immediately until
+    the backoff has elapsed.
 
     Attributes:
-        last_end: why the connection that went last takes no more calls.
-        is_lost: whether that one broke, and was not only asked to go.
-        sole: the connection of a pool of one, while it takes calls.
+        last_end: why the most recently retired connection stopped accepting calls.
+        is_lost: whether that connection was lost, as opposed to being drained.
+        sole: the only connection if the pool size is 1, while it accepts calls.
     """
 
     def __init__(
@@ -46,14 +47,14 @@ class Channel(Pool, RetryableHandler):
         shared: Shared,
         on_change: Callable[[], None] | None = None,
     ) -> None:
-        """Connect to nothing yet.
+        """Create the channel without connecting.
 
         Args:
-            endpoint: where to connect to.
-            transport: how.
-            shared: what all channels of the client have in common.
-            on_change: is called when a connection has come or takes no more calls. Where it is given, the caller has
-                other endpoints too, and itself makes calls again that fail with `Unsent`. Otherwise this channel does.
+            endpoint: the endpoint to connect to.
+            transport: the transport for that endpoint.
+            shared: state shared by all channels of the client.
+            on_change: called when a connection opens or stops accepting calls. If this is set, the caller is
+                responsible for resending calls that fail with `Unsent`. Otherwise the channel resends them.
         """
         self.endpoint = endpoint
         self._on_change = on_change
@@ -74,23 +75,23 @@ class Channel(Pool, RetryableHandler):
 
     @property
     def retry_at(self) -> float:
-        """Before this time of the loop's clock nothing is tried after a failure; it may lie in the past."""
+        """The loop time at which the current backoff ends. It may be in the past."""
         return self._connector.retry_at
 
     @property
     def in_flight(self) -> int:
-        """Calls in progress."""
+        """The number of calls in progress."""
         return sum(connection.pending for connection in (*self._ready, *self._draining))
 
     @property
     def connections(self) -> tuple[ClientConnection, ...]:
-        """Those that take calls."""
+        """The connections that accept calls."""
         return tuple(self._ready)
 
-    # calls
+    # Calls
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make a call on a connection of this endpoint; what `recover` makes of a failure is the outcome."""
+        """Make a call on one of the connections. If the call fails, `recover` decides the outcome."""
         connection = self.sole
         if connection is None:
             if len(self._ready) < self._pool_size:
@@ -101,11 +102,11 @@ class Channel(Pool, RetryableHandler):
     handler = attempt
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Make a call again over another connection, as the first one closed before the call was sent."""
+        """Resend a call on another connection, because the first one closed before it was sent."""
         return self._call_when_connected(call, recover, error.message)
 
     async def _call_when_connected(self, call: Call, recover: Recover | None, unsent: str = "") -> Any:
-        """Make a call as soon as there is a connection; `unsent` tells why it was not sent over another one."""
+        """Make a call once a connection is available. `unsent` is the reason why an earlier attempt was not sent."""
         began = asyncio.get_running_loop().time()
         try:
             while True:
@@ -123,7 +124,7 @@ class Channel(Pool, RetryableHandler):
         return await again
 
     async def _connection_for(self, call: Call, unsent: str) -> ClientConnection:
-        """A connection for a call that has none yet."""
+        """Return a connection for a call, opening one if necessary."""
         is_first = not self._ready
         try:
             connection = await self._connected_in_time(call)
@@ -149,35 +150,35 @@ class Channel(Pool, RetryableHandler):
             message = f"{call.method.path}: no connection to {self.endpoint.address} before the deadline"
             if self._connector.is_linked:
                 message += (
-                    "; it is connected, but does not answer: it hangs, is no rpcfw server, or wants TLS"
+                    "; connected, but no response: the server hangs, is not an rpcfw server, or requires TLS"
                 )
             error = RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
             error.names_nodes = True
             raise error from None
 
-    # which connection
+    # Connection selection
 
     async def connected(self) -> ClientConnection:
-        """A connection that takes calls. Raises RpcError UNAVAILABLE when there is none to be had."""
+        """Return a connection that accepts calls. Raises RpcError UNAVAILABLE if none can be opened."""
         if self._closed:
-            message = "this client is closed; make a new one"
+            message = "this client is closed; create a new one"
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False)
-        # None is open, but the rest of the pool is being opened: wait for that, and do not open one more.
+        # If the pool is already being filled, wait for that instead of opening an extra connection.
         if not self._ready and self._filling is not None:
             await asyncio.wait([self._filling])
         return self._next() if self._ready else await self._connector.connect()
 
     def _next(self) -> ClientConnection:
-        """The next connection in turn, or the one with the fewest calls where that one is full."""
+        """Return the next connection in round-robin order, or the least busy one if that connection is full."""
         ready = self._ready
         self._turn += 1
         connection = ready[self._turn % len(ready)]
         return min(ready, key=lambda other: other.pending) if connection.is_full else connection
 
     async def _spread(self, call: Call, first: ClientConnection) -> ClientConnection:
-        """Open the rest of the pool; returns the connection for a call that comes meanwhile.
+        """Start filling the pool, and return the connection to use in the meantime.
 
-        Where the first one is busy, the others are waited for, about as long as the last one took.
+        If `first` is busy, wait for the others for about as long as the last connection took to open.
         """
         loop = asyncio.get_running_loop()
         if self._filling is None and loop.time() >= self.retry_at and not self._closed:
@@ -195,10 +196,10 @@ class Channel(Pool, RetryableHandler):
         finally:
             self._filling = None
 
-    # connections that come and go
+    # Connection lifecycle
 
     def _opened(self, connection: ClientConnection) -> None:
-        """A connection is ready for calls."""
+        """Add a new connection to the pool."""
         self._ready.append(connection)
         self.sole = connection if self._pool_size == 1 else None
         options, loop = self._shared.options, asyncio.get_running_loop()
@@ -211,7 +212,7 @@ class Channel(Pool, RetryableHandler):
             self._on_change()
 
     def _retire(self, connection: ClientConnection) -> None:
-        """A connection takes no more calls, or is gone."""
+        """Remove a connection that has closed or no longer accepts calls."""
         if self.sole is connection:
             self.sole = None
         with contextlib.suppress(ValueError):
@@ -233,7 +234,7 @@ class Channel(Pool, RetryableHandler):
             connection.drain()
 
     def _reap(self) -> None:
-        """Close connections that have had no calls for a while."""
+        """Close idle connections."""
         self._reaper = None
         idle_s = self._shared.options.idle_s
         assert idle_s is not None
@@ -244,17 +245,17 @@ class Channel(Pool, RetryableHandler):
             nearest = min(idle_s - connection.idle_s for connection in self._ready)
             self._reaper = asyncio.get_running_loop().call_later(max(nearest, idle_s / 100), self._reap)
 
-    # the end
+    # Shutdown
 
     def let_go(self) -> None:
-        """The client is gone, and perhaps not all of its calls: connections end soon after their last one."""
+        """Close each connection soon after its last call. Used when the client is garbage collected."""
         self._shared.options = dataclasses.replace(self._shared.options, idle_s=_LEFT_S)
         if self._reaper is not None:
             self._reaper.cancel()
         self._reap()
 
     async def drain(self) -> None:
-        """Take no new calls, and wait until those in progress have ended and the connections are closed."""
+        """Stop accepting calls, and wait until the calls in progress have finished and the connections are closed."""
         self._closed = True
         await self._stop_connecting()
         for connection in tuple(self._ready):

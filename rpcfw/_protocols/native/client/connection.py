@@ -1,6 +1,6 @@
-"""The client's end of a connection: the handshake, a server that asks to close, and a link that is lost.
+"""The client side of a connection: the handshake, close requests from the server, and connection loss.
 
-Calls are sent by `requests`, and kept by `pending_calls` until they end.
+`requests` sends the calls, and `pending_calls` tracks them until they end.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rpcfw.errors import Code, Origin, ProtocolError, RpcError
 
 
 class ClientConnection(ClientRequests):
-    """One connection to one server, ready for calls once `opened` has returned. `session` is for a transport."""
+    """A connection to one server. Pass `session` to a transport, then await `opened` before making calls."""
 
     def __init__(
         self,
@@ -28,17 +28,17 @@ class ClientConnection(ClientRequests):
         on_closed: Callable[[], None],
         max_waiting: int = 0,
     ) -> None:
-        """Begin without a link.
+        """Create the connection without a link.
 
         Args:
-            peer: the endpoint's address, for errors.
+            peer: the endpoint's address, for error messages.
             resources: shared with the client's other connections.
-            settings: sizes that this side accepts.
-            on_closed: is called when no new calls are taken any more.
-            max_waiting: how many calls may wait for their turn where the server takes no more at a time.
+            settings: the size limits of this side.
+            on_closed: called when the connection stops accepting calls.
+            max_waiting: the maximum number of calls to queue when the server's concurrency limit is reached.
         """
         session = Session(
-            resources, settings, on_open=self._greet, on_lost=self._lost, on_congestion=self._look_soon
+            resources, settings, on_open=self._greet, on_lost=self._lost, on_congestion=self._require_checks
         )
         super().__init__(peer, session, on_closed, max_waiting)
         self._opened: asyncio.Future[None] = self._loop.create_future()
@@ -59,7 +59,7 @@ class ClientConnection(ClientRequests):
         )
 
     async def opened(self, timeout_s: float) -> None:
-        """Wait for the handshake. Raises RpcError UNAVAILABLE, with the link closed, when it fails or takes longer."""
+        """Wait for the handshake. On failure or timeout, close the link and raise RpcError UNAVAILABLE."""
         for is_last in (False, True):
             timeout = asyncio.timeout(timeout_s)
             try:
@@ -69,7 +69,7 @@ class ClientConnection(ClientRequests):
                 if is_last or not came_late(timeout):
                     break
             except asyncio.CancelledError:
-                self.session.abort("the caller gave up while connecting")
+                self.session.abort("the caller cancelled while connecting")
                 raise
         reason = f"{self.peer} did not answer the handshake within {timeout_s:g} s; is it an rpcfw server?"
         self.session.abort(reason)
@@ -77,11 +77,11 @@ class ClientConnection(ClientRequests):
 
     @property
     def usable(self) -> bool:
-        """Whether new calls can be made here."""
+        """Whether the connection accepts new calls."""
         return self._opened.done() and not self.draining and not self.session.closed
 
     def drain(self) -> None:
-        """Take no new calls; the link closes when the last one in progress has ended."""
+        """Stop accepting calls, and close the link after the last call has finished."""
         self.draining, self._look_at = True, 0
         self._queue.dismiss()
         if not self._pending:
@@ -96,16 +96,16 @@ class ClientConnection(ClientRequests):
             reason = f"{reason}, saying: {self.farewell}"
         if not self._opened.done():
             self._opened.set_exception(_not_connected(f"no connection to {self.peer}: {reason}"))
-            self._opened.exception()  # nobody may be waiting
+            self._opened.exception()  # mark it as retrieved in case no task is waiting
         self._fail_all(f"the connection to {self.peer} was lost: {reason}")
         self._queue.dismiss()
         self._on_closed()
 
-    # frames from the server
+    # Frames from the server
 
     def _hello(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if self.hello is not None:
-            raise ProtocolError("a second HELLO came")
+            raise ProtocolError("received a second HELLO")
         self.hello = Hello.unpack(body)
         self.session.writer.limits = self.hello.settings
         self._queue.limit = self.hello.settings.max_streams
@@ -114,9 +114,9 @@ class ClientConnection(ClientRequests):
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         self.farewell = bytes(body).decode(errors="replace")
-        self._take_no_calls()
+        self._stop_accepting()
         if not self._pending:
-            self.session.close(f"{self.peer} asked this client to go: {self.farewell}")
+            self.session.close(f"{self.peer} asked this client to disconnect: {self.farewell}")
 
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         raise ProtocolError("a server may not send this frame")

@@ -1,4 +1,4 @@
-"""Connecting to one endpoint: one attempt at a time, which waiting calls share, and longer waits after each failure."""
+"""Opens connections to one endpoint. Waiting calls share one attempt, and failures cause exponential backoff."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rpcfw.transport import Transport
 
 
 class Shared:
-    """What the channels of one client share: options, resources, the source of jitter."""
+    """The options, resources and random generator that all channels of a client share."""
 
     def __init__(self, options: ConnectionOptions, rng: random.Random) -> None:
         self.options = options
@@ -33,12 +33,12 @@ class Shared:
 
 
 class Connector:
-    """Opens the connections to one endpoint.
+    """Opens connections to one endpoint.
 
     Attributes:
-        retry_at: before this time of the loop's clock nothing is tried after a failure; it may lie in the past.
+        retry_at: the loop time at which the current backoff ends. It may be in the past.
         took_s: how long the last connection took to open.
-        is_linked: the transport has connected, and the server has yet to answer.
+        is_linked: whether the transport has connected and the server's handshake is pending.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class Connector:
         on_open: Callable[[ClientConnection], None],
         on_closed: Callable[[ClientConnection], None],
     ) -> None:
-        """Connect to nothing yet.
+        """Create the connector without connecting.
 
         Args:
-            endpoint: where to connect to.
-            transport: how.
-            shared: what all channels of the client have in common.
-            on_open: is called with each connection that is ready for calls,
-            on_closed: and with each that takes no more of them, or is gone.
+            endpoint: the endpoint to connect to.
+            transport: the transport for that endpoint.
+            shared: state shared by all channels of the client.
+            on_open: called with each connection that is ready for calls.
+            on_closed: called with each connection that closes or stops accepting calls.
         """
         self._endpoint = endpoint
         self._transport = transport
@@ -72,7 +72,7 @@ class Connector:
         self.is_linked = False
 
     async def connect(self) -> ClientConnection:
-        """A new connection, from the attempt in progress if there is one. Raises RpcError UNAVAILABLE."""
+        """Open a connection, or join the attempt in progress. Raises RpcError UNAVAILABLE on failure."""
         loop = asyncio.get_running_loop()
         if self._attempt is None:
             if loop.time() < self.retry_at:
@@ -80,23 +80,23 @@ class Connector:
                 raise _unavailable(
                     f"{self._last_failure} (next attempt in {wait_s:.1f} s)", {"retry_after_s": wait_s}
                 )
-            # in a context of its own: a connection outlives the call that happened to be first
+            # Use a fresh context, because the connection outlives the first call.
             self._attempt = loop.create_task(self.open(), context=contextvars.Context())
             self._attempt.add_done_callback(self._attempt_ended)
         attempt = self._attempt
         try:
             return await asyncio.shield(attempt)
-        except RpcError as error:  # one of its own for each call that waits
+        except RpcError as error:  # each waiting call gets its own copy
             raise RpcError(
                 error.code, error.message, error.details, origin=error.origin, executed=error.executed
             ) from error.__cause__
         except asyncio.CancelledError:
-            if attempt.cancelled() and self._stopped:  # not this call is cancelled, but what it waits for
+            if attempt.cancelled() and self._stopped:  # the attempt was cancelled, not this call
                 raise _unavailable("this client was closed") from None
             raise
 
     async def open(self, *, again: bool = True) -> ClientConnection:
-        """One attempt of its own; and `again` another where this process did not run in the time that the first had."""
+        """Make one connection attempt. With `again`, retry once if it timed out because this process was paused."""
         options = self._shared.options
         began = asyncio.get_running_loop().time()
         connection = ClientConnection(
@@ -113,7 +113,7 @@ class Connector:
                 self.is_linked = True
                 await connection.opened(options.handshake_timeout_s)
             if not connection.usable:
-                raise _unavailable(f"{self._endpoint.address} takes no calls: {connection.farewell}")
+                raise _unavailable(f"{self._endpoint.address} is not accepting calls: {connection.farewell}")
         except TimeoutError:
             if again and came_late(attempt):
                 return await self.open(again=False)
@@ -132,25 +132,25 @@ class Connector:
         return connection
 
     async def stop(self) -> None:
-        """End the attempt in progress."""
+        """Cancel the attempt in progress."""
         self._stopped = True
         if self._attempt is not None:
             self._attempt.cancel()
             await asyncio.wait([self._attempt])
 
     def _failed(self, error: RpcError) -> None:
-        """An attempt has failed: work out when the next one may be made."""
+        """Compute the backoff after a failed attempt."""
         options = self._shared.options
         wait_s = min(options.max_backoff_s, options.first_backoff_s * 1.6 ** min(self._failures, 64))
         self._failures += 1
         jitter = self._shared.rng.uniform(0.8, 1.2)
         self.retry_at = asyncio.get_running_loop().time() + wait_s * jitter
-        self._last_failure = error.message  # not the error, which keeps the frames of its callers
+        self._last_failure = error.message  # the error itself would keep its callers' frames alive
 
     def _attempt_ended(self, attempt: asyncio.Task[ClientConnection]) -> None:
         self._attempt = None
         if not attempt.cancelled():
-            attempt.exception()  # no call may be waiting for it; the next one is told of a failure
+            attempt.exception()  # mark it as retrieved; the next call reports the failure
 
 
 def _unavailable(message: str, details: dict[str, Any] | None = None) -> RpcError:

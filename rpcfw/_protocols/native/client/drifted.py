@@ -1,4 +1,4 @@
-"""The codec of a method whose server has another version: its errors say which side does not know a value, and why."""
+"""A codec for methods that differ between client and server. Its errors explain the relevant difference."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from rpcfw.errors import Code, RpcError
 
 
 class DriftedCodec(MethodCodec):
-    """As `codec`, with errors that name the difference.
+    """A copy of a codec that adds the differences between client and server to its errors.
 
     Args:
-        codec: the method's own.
-        agreement: what the two sides can exchange, and what not.
+        codec: the method's codec.
+        agreement: the result of comparing both definitions of the method.
     """
 
     __slots__ = ("_refused_by_server",)
@@ -31,12 +31,12 @@ class DriftedCodec(MethodCodec):
             self.items_out = _DriftedPlan.of(codec.items_out, agreement.refused_by_client)
 
     def explained(self, error: Exception) -> Exception:
-        """An error reply of the server; where it refuses arguments or an item, with what it does not know."""
+        """Add the relevant differences to a server's error if it rejects an argument or item."""
         if isinstance(error, RpcError) and error.code is Code.INVALID_ARGUMENT:
             is_of_reading = not error.executed or error.message.startswith(
                 f"{self.path}: an item does not fit"
             )
-            error.message += _told(self._refused_by_server, error.message) if is_of_reading else ""
+            error.message += _differences(self._refused_by_server, error.message) if is_of_reading else ""
         return error
 
 
@@ -49,12 +49,12 @@ class _DriftedPlan(Plan):
         return cls(plan.type, plan.encode, plan.decode, plan.decode_small, plan.read, refused)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
-        """As for any plan."""
+        """Return the decoding error with the relevant differences appended."""
         problem = str(Plan.decoding_error(self, error, data))
-        return MessageError(problem + _told(self.refused, problem))
+        return MessageError(problem + _differences(self.refused, problem))
 
 
-def _told(refused: Sequence[Refusal], problem: str) -> str:
-    """The differences that a problem may come from: those with its value, if there are any."""
+def _differences(refused: Sequence[Refusal], problem: str) -> str:
+    """Describe the differences that may explain a problem, preferring those that mention its value."""
     fitting = [refusal for refusal in refused if refusal.value and refusal.value in problem] or refused
     return f" ({'; '.join(refusal.text for refusal in fitting)})" if fitting else ""

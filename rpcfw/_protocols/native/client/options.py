@@ -1,4 +1,4 @@
-"""The options of a client's connections."""
+"""Options for a client's connections."""
 
 from __future__ import annotations
 
@@ -13,24 +13,33 @@ from rpcfw._protocols.native.busy_poller import DEFAULT_TURNS
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ConnectionOptions:
-    """How a client keeps its connections. Times in seconds, None for never.
+    """Settings for a client's connections. All times are in seconds, and None disables a timeout.
+
+    Example:
+        ```python
+        options = rpcfw.ConnectionOptions(pool_size=4, idle_s=60.0)
+        client = rpcfw.connect("tcp://127.0.0.1:7000", options=options)
+        ```
 
     Attributes:
-        handshake_timeout_s: for the server's first answer, after the transport has connected.
-        attempt_s: for an attempt to connect as a whole, beside what the transport and the handshake are given.
-        keepalive_s: a silent connection is pinged after this time.
-        keepalive_timeout_s: it is given up when the ping stays unanswered this long.
-        idle_s: a connection without calls is closed after this time.
-        max_age_s: a connection is replaced at this age, give or take a tenth; calls in progress end on the old one.
-        first_backoff_s: wait after a failed connect; grows by 1.6 up to `max_backoff_s`, with a jitter of a fifth.
-        max_backoff_s: the longest wait between two attempts to connect.
-        pool_size: connections to each endpoint; one is enough but for very large or TLS traffic.
-        max_waiting: calls that wait for their turn on a connection which has as many in progress as the server takes
-            (its `max_streams`); further ones fail.
-        settings: sizes this client accepts.
-        max_memory_bytes: for large messages on their way to this client.
-        busy_poll_turns: how many turns of the loop a reply is looked out for before the loop sleeps, where that pays; a
-            turn takes some 1.5 microseconds. 0: sleep at once.
+        handshake_timeout_s: the timeout for the server's handshake after the transport has connected.
+        attempt_s: the overall timeout for a connection attempt, in addition to the transport and handshake timeouts.
+        keepalive_s: how long a connection may be silent before the client sends a ping.
+        keepalive_timeout_s: how long to wait for the response to a ping before closing the connection.
+        idle_s: how long a connection without calls stays open.
+        max_age_s: the age at which a connection is replaced, with 10% jitter. Calls in progress finish on the old
+            connection.
+        first_backoff_s: the delay after a failed connection attempt. It grows by a factor of 1.6 up to `max_backoff_s`,
+            with 20% jitter.
+        max_backoff_s: the maximum delay between connection attempts.
+        pool_size: the number of connections per endpoint. One is enough except for very large messages or heavy TLS
+            traffic.
+        max_waiting: the maximum number of calls to queue on a connection that has reached the server's `max_streams`.
+            Further calls fail.
+        settings: the size limits of this client.
+        max_memory_bytes: the memory budget for receiving large messages.
+        busy_poll_turns: the number of event loop iterations to poll for a reply before sleeping, at about 1.5
+            microseconds each. Polling is only used while it reduces latency, and 0 disables it.
     """
 
     handshake_timeout_s: float = 5.0
@@ -47,7 +56,7 @@ class ConnectionOptions:
     busy_poll_turns: int = DEFAULT_TURNS
     max_waiting: int = 65_536
 
-    # older names
+    # Former names.
     spin_turns: int = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()
 

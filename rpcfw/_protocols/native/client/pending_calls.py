@@ -1,6 +1,6 @@
-"""The calls in progress on a client's connection. Each ends by its reply, its deadline, or when its caller gives up.
+"""Tracks the calls in progress on a client connection until they get a reply, time out, or are cancelled.
 
-`requests` sends them. This module also knows whether the connection takes new ones.
+`requests` sends the calls. This module also tracks whether the connection accepts new ones.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """A loop's time. That of asyncio's loops is a function of Python around this clock, which takes longer."""
+    """Return a loop's clock. For asyncio's loops this is `time.monotonic`, which skips a Python wrapper."""
     return time.monotonic if type(loop).time is asyncio.BaseEventLoop.time else loop.time
 
 
@@ -35,27 +35,28 @@ class PendingCalls(Caller):
     """The calls in progress on one connection.
 
     Attributes:
-        session: carries the frames.
-        peer: the endpoint's address, for errors.
-        hello: what the server said about itself, once it has.
-        draining: no new calls are taken here.
-        farewell: why the server takes none, in its own words.
-        clock: the loop's time.
-        next_stream: the number of the next call.
+        session: sends and receives the frames.
+        peer: the endpoint's address, for error messages.
+        hello: the server's handshake, once it has been received.
+        draining: whether the connection has stopped accepting calls.
+        farewell: the reason from the server's GOAWAY frame.
+        clock: returns the event loop's time.
+        next_stream: the stream ID of the next call.
     """
 
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
-        """Begin with none.
+        """Start with no calls.
 
         Args:
-            peer: see above.
-            session: see above.
-            on_closed: is called when no new calls are taken any more.
-            max_waiting: how many calls may wait for their turn.
+            peer: the endpoint's address, for error messages.
+            session: sends and receives the frames.
+            on_closed: called when the connection stops accepting calls.
+            max_waiting: the maximum number of queued calls.
         """
         self._loop = asyncio.get_running_loop()
         self._create_future = self._loop.create_future
-        if futures is not None and not hasattr(self._loop, "start_task"):  # which a simulated loop has
+        # Only simulated loops have `start_task`.
+        if futures is not None and not hasattr(self._loop, "start_task"):
             self._create_future = futures.Futures(self._loop).create
         self.clock = clock_of(self._loop)
         self.peer = peer
@@ -66,8 +67,8 @@ class PendingCalls(Caller):
         self._on_closed = on_closed
         self._pending: dict[int, Pending] = {}
         self.next_stream = 1
-        self._look_at = 0  # from this number on a call needs checks before it is sent
-        self._encoded: Encoded | None = None  # what `begin` has encoded and not sent
+        self._look_at = 0  # calls from this stream ID on need extra checks
+        self._encoded: Encoded | None = None  # a body that `begin` encoded but did not send
         self._queue = CallQueue(peer, self._pending, max_waiting)
         self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
         self._idle_since = self._loop.time()
@@ -76,39 +77,39 @@ class PendingCalls(Caller):
 
     @property
     def pending(self) -> int:
-        """Calls in progress."""
+        """The number of calls in progress."""
         return len(self._pending)
 
     @property
     def is_full(self) -> bool:
-        """Whether a call would have to wait for its turn here."""
+        """Whether a new call would be queued."""
         return not self._queue.free
 
     @property
     def idle_s(self) -> float:
-        """Seconds since the last call ended; 0 while calls are in progress."""
+        """The number of seconds since the last call ended, or 0 while calls are in progress."""
         return 0.0 if self._pending else self._loop.time() - self._idle_since
 
     def _expect(self, call: Call, codec: MethodCodec, stream: int) -> asyncio.Future[Any]:
-        """Enter a call as pending."""
+        """Register a pending call and return its future."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self._pending[stream] = (future, codec, call)
         self._deadlines.watch(call.deadline)
         return future
 
-    # replies
+    # Replies
 
     def _reply(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         pending = self._pending.pop(stream, None)
         if pending is None:
-            return  # the caller has given up
+            return  # the call was cancelled or timed out
         future, codec, _ = pending
         if flags == END and codec.is_plain:
             try:
                 decode = codec.decode_small if len(body) <= GUARDED_BYTES else codec.decode_result
                 future.set_result(decode(body))
             except Exception as error:
-                if not future.done():  # as it is when its caller has just been cancelled
+                if not future.done():  # it is done if the caller was just cancelled
                     future.set_exception(unreadable(codec, error, body))
         elif not future.done():
             settle(pending, flags, body, self)
@@ -118,7 +119,7 @@ class PendingCalls(Caller):
     def _reply_and_admit(
         self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
     ) -> None:
-        """The same while calls wait for their turn."""
+        """Handle a reply and admit queued calls. This replaces `_reply` while the queue is not empty."""
         self._reply(flags, method, stream, extra, body)
         self._queue.admit()
         if not self._queue:
@@ -132,10 +133,10 @@ class PendingCalls(Caller):
             pending[0].set_exception(RpcError(code, message, origin=Origin.REMOTE))
         self._ended()
 
-    # calls that end without a reply
+    # Calls that end without a reply
 
     def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
-        """End a call without its reply, with an error if its caller still waits. The server is told, once."""
+        """End a call without a reply, and notify the server once. If the caller is still waiting, raise `error`."""
         pending = self._pending.pop(stream, None)
         if pending is None:
             return
@@ -149,11 +150,11 @@ class PendingCalls(Caller):
             pending[0].set_exception(error)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
-        """Have calls go elsewhere that wait for their turn at a server which hangs: they fail with `Unsent`."""
+        """Fail the matching queued calls with `Unsent`, so that they move away from an unresponsive server."""
         self._queue.turn_away(which)
 
     def abandon(self, which: Callable[[Call], bool]) -> None:
-        """Take plain calls back from a server that does not answer; they fail with `Abandoned`."""
+        """Withdraw the matching unary calls from an unresponsive server. They fail with `Abandoned`."""
         for stream, (_, codec, call) in list(self._pending.items()):
             if codec.is_unary and not codec.spec.oneway and which(call):
                 error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} does not answer")
@@ -167,14 +168,16 @@ class PendingCalls(Caller):
         _, codec, _ = self._pending[stream]
         came = self._streams.items_of(stream)
         if came:
-            what = f"the stream from {self.peer} had not ended before the deadline; {came:,} items came"
+            what = (
+                f"the stream from {self.peer} had not ended before the deadline; {came:,} items were received"
+            )
         else:
             what = f"no reply from {self.peer} before the deadline"
         message = f"{codec.path}: {what}"
         self.give_up(stream, Code.DEADLINE_EXCEEDED, RpcError(Code.DEADLINE_EXCEEDED, message))
 
     def _fail_all(self, message: str) -> None:
-        """The link is gone."""
+        """Fail all pending calls after the connection was lost."""
         self._deadlines.close()
         pending, unsent = dict(self._pending), self.session.writer.unsent if self._pending else ()
         self._pending.clear()
@@ -186,28 +189,28 @@ class PendingCalls(Caller):
             if stream not in unsent:
                 error = RpcError(Code.UNAVAILABLE, message, details, origin=Origin.CONNECTION)
             elif codec.spec.kind.streams_in:
-                # the caller's stream may have been read: `Retry` knows, and those that repeat what is `Unsent` do not
+                # Not `Unsent`: the caller's stream may be partly consumed, which only `Retry` takes into account.
                 error = RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
             else:
                 error = self._closing(has_waited=False)
             future.set_exception(error)
 
-    # whether calls are taken
+    # Draining
 
-    def _take_no_calls(self) -> None:
-        """Calls from now on go over another connection."""
+    def _stop_accepting(self) -> None:
+        """Stop accepting calls, so that new ones use another connection."""
         self.draining, self._look_at = True, 0
         self._queue.dismiss()
         self._on_closed()
 
     def _ended(self) -> None:
-        """A call has ended otherwise than by its reply."""
+        """Admit queued calls after a call ended without a reply."""
         self._queue.admit()
         if not self._pending:
             self._rest()
 
     def _rest(self) -> None:
-        """No call is in progress any more."""
+        """Mark the connection as idle, and close it if it is draining."""
         self._idle_since = self.clock()
         if self.draining:
             self.session.close(f"the connection to {self.peer} was drained")

@@ -1,6 +1,6 @@
-"""Replies other than plain results: the outcome that they give the waiting call.
+"""Resolves calls from replies that carry an error, metadata, a multipart body or the end of a stream.
 
-Plain results are decoded by `pending_calls`.
+`pending_calls` decodes ordinary unary results.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ from rpcfw._protocols.native.wire.frames import (
 )
 from rpcfw.errors import Code, Origin, RpcError
 
-_NO_MEMORY = "no memory: the system of this client has none for a message of its size"
+_NO_MEMORY = "the client's system is out of memory"
 
 Pending = tuple["asyncio.Future[Any]", MethodCodec, Call]
-"""A call in progress: its future has the outcome, None where the result is a stream."""
+"""A call in progress. Its future receives the outcome, or None if the result is a stream."""
 
 
 class ReplySource(Protocol):
-    """Where a reply comes from."""
+    """The connection that a reply arrived on."""
 
     peer: str
     session: Session
 
 
 def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: ReplySource) -> None:
-    """Give a call the outcome that a reply says: a result or an error, with metadata or without, or a stream's end.
+    """Resolve a call's future from a reply: a result, an error or the end of a stream, with optional metadata.
 
-    Metadata of more than the connection's `max_metadata_bytes` is not read, and the call fails.
+    If the metadata exceeds the connection's `max_metadata_bytes`, it is not decoded and the call fails.
     """
     future, codec, call = pending
     session = connection.session
     if flags & UNKEPT:
-        what = _NO_MEMORY if body == UNALLOCATED else "no memory; raise max_memory_bytes of this client"
-        message = f"{codec.path}: the reply found {what}"
+        what = _NO_MEMORY if body == UNALLOCATED else "raise max_memory_bytes of this client"
+        message = f"{codec.path}: not enough memory for the reply: {what}"
         future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))
         return
     if flags & METADATA:
@@ -75,14 +75,14 @@ def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: R
             else:
                 future.set_result(codec.decode_result(body))
         except MemoryError:
-            message = f"{codec.path}: the reply found {_NO_MEMORY}"
+            message = f"{codec.path}: not enough memory for the reply: {_NO_MEMORY}"
             future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))
         except Exception as error:
             future.set_exception(unreadable(codec, error, session.head + body))
 
 
 def unreadable(codec: MethodCodec, error: Exception, body: bytes | memoryview) -> RpcError:
-    """The error of a call whose result cannot be decoded."""
+    """Return the error for a result that cannot be decoded."""
     problem = codec.result.decoding_error(error, body)
     message = f"{codec.path}: the reply does not fit {label(codec.spec.result)}: {problem}"
     return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)

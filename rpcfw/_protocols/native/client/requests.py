@@ -1,7 +1,7 @@
-"""How a client's connection sends requests: from a call's arguments to a frame, and what is checked before.
+"""Sends requests on a client connection: checks a call, encodes its arguments and writes the frame.
 
-`ClientRequests.call` makes every call on a connection. A small unary request is sent by `begin`, here or in the
-compiled core, and any other by `call_with_checks`. `pending_calls` handles the replies, and `streams` the items.
+Every call goes through `ClientRequests.call`. `begin` sends small unary requests, either here or in the compiled core,
+and `call_with_checks` sends all others. `pending_calls` handles the replies, and `streams` handles stream items.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
 
 QUIET_S = 0.01
-"""A peer that was silent for this long may have closed the link while this process was busy, so the link is checked."""
+"""After this much silence, check the link before sending. The peer may have closed it while this process was busy."""
 _SMALL_BYTES = 1024
-"""Requests up to this size fit any peer's limits and go out in one piece."""
+"""Requests up to this size are within every peer's limits and are sent in one frame."""
 _DESCRIBE_TIMEOUT_S = 5.0
 _FOREVER = math.inf
 _pack_header = HEADER.pack
 
 
 class ClientRequests(PendingCalls):
-    """The requests of one connection. Calls may be made as soon as `hello` is set."""
+    """Sends the requests of one connection. Calls can be made once `hello` is set."""
 
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
         """See `PendingCalls`."""
@@ -63,7 +63,7 @@ class ClientRequests(PendingCalls):
         self._quiet_s = QUIET_S
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
-        self._heads: dict[bytes, bytes] = {}  # how bodies with the last metadata begin
+        self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
 
     async def call(
         self,
@@ -72,14 +72,14 @@ class ClientRequests(PendingCalls):
         above: Repeater | None = None,
         counted: CountedCalls | None = None,
     ) -> Any:
-        """Make a call and return its result, or an async iterator of items. Cancelling it notifies the server at once.
+        """Make a call and return its result or an async iterator of items. Cancellation notifies the server at once.
 
-        Retries and metrics are parameters, because a coroutine around this one would cost more than the work it does.
+        Retries and metrics are parameters, because a wrapping coroutine would cost more than the work it does.
 
         Args:
             call: the call to make.
             recover: decides the outcome if the call fails with an RpcError.
-            above: makes the call again if it was not run.
+            above: resends the call if it did not run.
             counted: counts the call and its outcome.
         """
         clock = self.clock if counted is None else counted.clock
@@ -92,7 +92,7 @@ class ClientRequests(PendingCalls):
         except BaseException as error:
             if future is not None and isinstance(error, asyncio.CancelledError):
                 self.give_up(stream, Code.CANCELLED)
-            future = None  # it has the error, whose traceback has this frame: a reference cycle
+            future = None  # break the cycle: future -> error -> traceback -> this frame
             result = next_attempt(call, recover, above, began, error)
             if result is None:
                 if counted is not None:
@@ -107,7 +107,7 @@ class ClientRequests(PendingCalls):
     if compiled is None:
 
         def begin(self, call: Call, now: float) -> asyncio.Future[Any] | None:
-            """Send a small plain request. Returns the future of its result, or None for a call that needs more."""
+            """Send a small unary request and return its future. Returns None if the call needs the slow path."""
             found, stream, session = self._methods.get(call.method), self.next_stream, self.session
             if found is None or stream >= self._look_at:
                 return None
@@ -137,7 +137,7 @@ class ClientRequests(PendingCalls):
             self._pending[stream] = (future, codec, call)
             if deadline < self._deadlines.next_look:
                 self._deadlines.watch(deadline)
-            # as `FrameWriter.send_small`, without the call
+            # This inlines `FrameWriter.send_small`.
             writer, body = session.writer, body if head is None else head + body
             queue = writer.queue
             queue.append(_pack_header(len(body), REQUEST, flags, method, stream, extra))
@@ -149,7 +149,7 @@ class ClientRequests(PendingCalls):
             return future
 
     async def call_with_checks(self, call: Call) -> Any:
-        """Make a call that `begin` has left: it is large, has streams, or the connection must be checked first."""
+        """Make a call that `begin` did not send because it is large, has streams, or needs a connection check."""
         body, self._encoded = self._encoded, None
         now = self.clock()
         found = self._methods.get(call.method)
@@ -157,12 +157,12 @@ class ClientRequests(PendingCalls):
             found, now = await self._bind(call), self.clock()
         method, codec = found
         if now - self.session.heard_at > QUIET_S and is_hung_up(self.session.link):
-            # what the server sent before is still to be read: replies, and perhaps why it closed
-            self._take_no_calls()
+            # Do not close yet: replies and the reason for closing may still be waiting to be read.
+            self._stop_accepting()
         if self.next_stream >= self._look_at:
-            await self._until_taken(call)
+            await self._wait_for_capacity(call)
             now = self.clock()
-        # no await from here on until the request is sent
+        # There must be no await from here until the request is sent.
         if body is None:
             try:
                 body = codec.encode_call(call.arguments)
@@ -206,10 +206,10 @@ class ClientRequests(PendingCalls):
             self.give_up(stream, Code.CANCELLED)
             raise
         finally:
-            del future  # as in `call`
+            del future  # break the reference cycle, as in `call`
 
     async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
-        """Wait until a large one-way call is out: until then it counts as pending, and may still fail."""
+        """Wait until a large one-way call has been written. Until then it counts as pending and may still fail."""
         future = self._expect(call, codec, stream)
         self.session.writer.when_sent(stream, lambda: _resolve(future))
         try:
@@ -221,20 +221,20 @@ class ClientRequests(PendingCalls):
         self._ended()
 
     async def _until_ready(self, call: Call) -> None:
-        """Wait until the link takes bytes again, but no longer than the call may."""
+        """Wait until the link is writable again, up to the call's deadline."""
         try:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
                 await self.session.writer.ready()
         except TimeoutError:
-            message = f"{call.method.path}: {self.peer} took no more bytes before the deadline"
+            message = f"{call.method.path}: {self.peer} did not accept more data before the deadline"
             raise RpcError(
                 Code.DEADLINE_EXCEEDED, message, origin=Origin.CONNECTION, executed=False
             ) from None
 
-    async def _until_taken(self, call: Call) -> None:
-        """Wait until the link takes a call, and the server does.
+    async def _wait_for_capacity(self, call: Call) -> None:
+        """Wait until the link is writable and the server has a free slot.
 
-        There must be no await after this until the request is sent.
+        The caller must send the request without awaiting anything else.
         """
         if self.session.writer.congested:
             await self._until_ready(call)
@@ -247,26 +247,26 @@ class ClientRequests(PendingCalls):
         if self.draining:
             raise self._closing(has_waited=has_waited)
         if self.next_stream >= MAX_STREAM_ID:
-            self._take_no_calls()  # after this one, which has the last number
+            self._stop_accepting()  # this call uses the last stream ID
         elif not self.session.writer.congested:
             self._look_at = min(self.next_stream + queue.free, MAX_STREAM_ID)
 
-    def _look_soon(self) -> None:
-        """Have the next call wait until it is taken, in `_until_taken`."""
+    def _require_checks(self) -> None:
+        """Make the next call run the checks in `_wait_for_capacity`."""
         self._look_at = 0
 
     async def _bind(self, call: Call) -> Bound:
-        """The number and codec of a method that is called here for the first time."""
+        """Return the number and codec of a method on its first call over this connection."""
         assert self.hello is not None
 
         async def describe(service: str) -> Any:
             deadline = min(call.deadline, self._loop.time() + _DESCRIBE_TIMEOUT_S)
-            # The server may want a token of every call, but not the protocol's own entries, which are about this one.
+            # Forward the metadata, since the server may require a token. Protocol entries only apply to this call.
             metadata = {name: value for name, value in call.metadata.items() if not name.startswith(":")}
             try:
                 return await self.call(Call(DESCRIBE, (service,), deadline, pack_metadata(metadata)))
             except RpcError as error:
-                error.executed = False  # the call that needs the description was not sent
+                error.executed = False  # the original call was not sent
                 raise
 
         spec = call.method
@@ -276,7 +276,7 @@ class ClientRequests(PendingCalls):
         return bound
 
     def _check_size(self, codec: MethodCodec, body: Encoded) -> None:
-        """Raises RpcError RESOURCE_EXHAUSTED for a request that is too large for the server."""
+        """Raise RpcError RESOURCE_EXHAUSTED if a request exceeds the server's size limit."""
         size, limit = size_of(body), self.session.writer.limits.max_message_bytes
         if size > limit:
             raise RpcError(
@@ -287,7 +287,7 @@ class ClientRequests(PendingCalls):
             )
 
     def _metadata_head(self, call: Call) -> bytes:
-        """What goes before the body. It is kept for the next call, which often has the same metadata."""
+        """Return the encoded metadata prefix. It is cached, because the next call often has the same metadata."""
         metadata = call.metadata_bytes
         head = with_metadata(metadata, b"")
         if has_key(metadata):

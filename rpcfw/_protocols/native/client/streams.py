@@ -1,6 +1,6 @@
-"""The streams of a client's calls: opened with the call, fed by a task, and closed with the call.
+"""The streams of a client's calls. They open and close with their call, and a task sends the outgoing items.
 
-One end of a stream, with its batches and its credit, is in `streams`. Calls themselves are kept by `pending_calls`.
+`native.streams` implements batching and flow control. `pending_calls` tracks the calls themselves.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from rpcfw._protocols.native.wire.frames import CREDIT, END, ITEMS, REQUEST, UNK
 from rpcfw.errors import Code, Origin, RpcError
 
 _Pump = asyncio.Task[None]
-"""The task that sends a call's stream, while the caller waits for the result."""
+"""The task that sends a call's stream while the caller waits for the result."""
 
 
 class ClientStreams:
-    """What a client's connection knows of its calls' streams.
+    """The streams of one client connection.
 
     Args:
-        session: carries the frames.
-        calls: the streams of the calls in progress, kept by the connection.
-        expect: enters a call there; its future has the outcome, None where the result is a stream.
-        give_up: ends a call before its reply; the code tells the server why, an error the call's future.
+        session: sends and receives the frames.
+        calls: the stream IDs of the calls in progress, maintained by the connection.
+        expect: registers a call and returns its future. The future's result is None if the reply is a stream.
+        give_up: ends a call before its reply. The code is sent to the server, and the error is set on the future.
     """
 
     def __init__(
@@ -47,19 +47,19 @@ class ClientStreams:
         self._give_up = give_up
         self._receivers: dict[int, ItemReceiver] = {}
         self._senders: dict[int, ItemSender] = {}
-        self._context = contextvars.copy_context()  # the connection's own
+        self._context = contextvars.copy_context()  # the connection's context
 
     async def call(
         self, call: Call, codec: MethodCodec, stream: int, head: tuple[int, int, int], body: Any
     ) -> Any:
-        """Make a call that has streams.
+        """Make a streaming call.
 
         Args:
-            call: with an async iterator among its arguments, where it streams to the server.
-            codec: of its method.
-            stream: its number.
-            head: flags, method and extra of the REQUEST.
-            body: of the REQUEST.
+            call: the call. For client streaming, one of its arguments is an async iterator.
+            codec: the method's codec.
+            stream: the stream ID.
+            head: the flags, method ID and extra field of the REQUEST frame.
+            body: the body of the REQUEST frame.
         """
         flags, method, extra = head
         writer = self._session.writer
@@ -96,68 +96,68 @@ class ClientStreams:
             self._give_up(stream, Code.CANCELLED, None)
             raise
         finally:
-            del future  # which has the error, whose traceback has this frame
+            del future  # break the cycle: future -> error -> traceback -> this frame
             await _end(pump)
 
     def stop(self, stream: int) -> None:
-        """A RESET of this call follows: send no items of it after that."""
+        """Stop sending a call's items, because its RESET is about to be sent."""
         sender = self._senders.get(stream)
         if sender is not None:
             sender.stop()
 
     def items_of(self, stream: int) -> int:
-        """How many items of a reply have come."""
+        """Return the number of reply items received so far."""
         receiver = self._receivers.get(stream)
         return receiver.arrived if receiver is not None else 0
 
     def is_empty(self) -> bool:
-        """Whether no call has an open end of a stream here."""
+        """Return whether no streams are open."""
         return not (self._receivers or self._senders)
 
-    # frames from the server
+    # Frames from the server
 
     def take_items(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Take an ITEMS frame."""
+        """Handle an ITEMS frame."""
         receiver = self._receivers.get(stream)
         if receiver is None or stream not in self._calls:
-            return  # the caller has given up
+            return  # the call was cancelled or timed out
         problem = receiver.take(body, extra, kept=not flags & UNKEPT)
         if problem is not None:
             self._abandon(stream, problem)
 
     def take_credit(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Take a CREDIT frame."""
+        """Handle a CREDIT frame."""
         sender = self._senders.get(stream)
         if sender is not None:
             sender.grant(extra)
 
-    # from the server
+    # Incoming streams
 
     def _abandon(self, stream: int, problem: RpcError) -> RpcError:
-        """End a stream from the server early, as an item is wrong. Returns the error for the consumer."""
+        """Abort an incoming stream because of an invalid item. Returns the error for the consumer."""
         code = Code.INTERNAL if problem.code is Code.INVALID_ARGUMENT else problem.code
         error = RpcError(code, problem.message, origin=Origin.CONNECTION, executed=True)
         self._give_up(stream, problem.code, error)
         return error
 
     def forget(self, stream: int, receiver: ItemReceiver, pump: _Pump | None) -> None:
-        """Nobody reads this stream any more; its call may be in progress."""
+        """Discard a stream that has no reader, and cancel its call if it is still in progress."""
         self._receivers.pop(stream, None)
-        # the observers of a call may have its error, whose traceback has the receiver: a reference cycle
+        # Break a reference cycle: observers may hold the call's error, whose traceback references the receiver.
         receiver.traffic = None
         receiver.drop()
         self._give_up(stream, Code.CANCELLED, None)
         _stop(pump)
 
     def forget_soon(self, stream: int, receiver: ItemReceiver, pump: _Pump | None) -> None:
-        """The same for the garbage collector, which may run in any thread."""
+        """Schedule `forget` on the event loop. The garbage collector may call this from any thread."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.forget, stream, receiver, pump, context=self._context)
 
-    # to the server
+    # Outgoing streams
 
     async def _send_items(self, stream: int, sender: ItemSender, source: AsyncIterator[Any]) -> None:
-        """Feed the call's stream. What the source raises, the caller of the call gets."""
+        """Send the call's stream. An exception from `source` is raised to the caller."""
         try:
             await sender.send_all(source)
         except Exception as error:
@@ -174,7 +174,7 @@ class ClientStreams:
 
 
 class _Received:
-    """The batches of a reply. Closing them, or letting go of them before their end, ends the call."""
+    """The batches of a streamed reply. Closing or dropping this object early cancels the call."""
 
     __slots__ = ("_over", "_pump", "_receiver", "_stream", "_streams")
     cancel_safe = True
@@ -196,7 +196,7 @@ class _Received:
             raise StopAsyncIteration
         batch = await self._receiver.next_batch()
         if batch is None:
-            await _end(self._pump)  # cancelled here, it tells the end to the next reader
+            await _end(self._pump)  # if cancelled here, the next read reports the end
             self._over = True
             self._streams.forget(self._stream, self._receiver, None)
             self._receiver.raise_end()
@@ -214,7 +214,7 @@ class _Received:
 
 
 def _source(call: Call, codec: MethodCodec) -> AsyncIterator[Any]:
-    """What the caller streams to the server."""
+    """Return the call's stream argument."""
     assert codec.stream_index is not None
     source: AsyncIterator[Any] = call.arguments[codec.stream_index]
     if not hasattr(source, "__aiter__"):
@@ -226,7 +226,7 @@ def _source(call: Call, codec: MethodCodec) -> AsyncIterator[Any]:
 
 
 def _stop(pump: _Pump | None) -> None:
-    """Cancel it once. A second time would interrupt the cleanup of the caller's stream."""
+    """Cancel the task only once. A second cancellation would interrupt the cleanup of the caller's stream."""
     if pump is not None and not pump.cancelling():
         pump.cancel()
 

@@ -95,7 +95,7 @@ class _SlowPath:
         connection._exchanges[exchange.stream] = exchange
         if call.deadline < connection._deadlines.next_look:
             connection._deadlines.watch(call.deadline)
-        if connection.session.closed:  # by the handler
+        if connection.session.closed:  # closed by the handler
             connection._orphan(exchange)
             connection._loop.call_soon(connection._cancel, exchange)
 

@@ -1,6 +1,6 @@
-"""The server's end of a connection: the handshake, a client that is refused or asked to leave, and a link that is lost.
+"""The server side of a connection: the handshake, rejecting or draining a client, and connection loss.
 
-Its calls are run by `requests`.
+`requests` runs the connection's calls.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from rpcfw.errors import Code, ProtocolError
 logger = get_logger("rpcfw")
 
 _MAX_HELLO_BYTES = 4096
-"""A client's HELLO says seven numbers; a stranger gets no more memory than that needs."""
+"""A client's HELLO holds only seven numbers. This limits the memory that an unknown peer can use."""
 
 
 class ServerConnection(ServerRequests):
     """One client's connection.
 
     Args:
-        table: what is served.
-        dispatcher: runs the calls, those of the server's other connections as well.
-        on_open: called once when the link is there.
-        on_closed: called once when the link is gone and no handler of it runs any more.
+        table: the served methods.
+        dispatcher: runs the calls of all connections of the server.
+        on_open: called once when the link is established.
+        on_closed: called once when the link has closed and all of its handlers have ended.
     """
 
     def __init__(
@@ -72,27 +72,27 @@ class ServerConnection(ServerRequests):
         )
 
     def refuse(self, reason: str) -> None:
-        """Take no calls from this client at all."""
+        """Reject the client and close the connection."""
         self.session.link.write(self._table.hello.pack())
         self.session.fail(Code.RESOURCE_EXHAUSTED, reason)
 
     def cut_off(self, reason: str) -> None:
-        """Close the link and cancel what runs."""
+        """Close the link and cancel its running handlers."""
         self.session.close(reason)
         for exchange in list(self._exchanges.values()):
             self._cancel(exchange, insist=True)
 
     def send_away(self, reason: str) -> None:
-        """Ask the client to make its next calls elsewhere; it closes the link when its last call has ended."""
-        if self.greeted and not self._sent_away:  # nothing goes before HELLO; see _hello
+        """Ask the client to send new calls elsewhere. The client closes the link after its last call."""
+        if self.greeted and not self._sent_away:  # no frame may precede HELLO; see _hello
             self._sent_away = True
             self.session.go_away(Code.UNAVAILABLE, reason)
 
-    # frames from the client
+    # Frames from the client
 
     def _hello(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if self.greeted:
-            raise ProtocolError("a second HELLO came")
+            raise ProtocolError("received a second HELLO")
         self.greeted = True
         self.session.writer.limits = Hello.unpack(body).settings
         self.session.link.write(self._table.hello.pack())
@@ -101,7 +101,7 @@ class ServerConnection(ServerRequests):
 
     def _goaway(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         reason = bytes(body[:1000]).decode(errors="replace")
-        logger.info("client %s goes away: %r", self.session.peer_name, reason)
+        logger.info("client %s is disconnecting: %r", self.session.peer_name, reason)
 
     def _unexpected(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         raise ProtocolError("a client may not send this frame")

@@ -1,4 +1,4 @@
-"""The connections of a server's clients: accepted, checked about once a second, asked to leave, and closed."""
+"""Manages a server's client connections: accepts them, checks them about once a second, and closes them."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from rpcfw.transport import Listener, Transport, descriptor_limit, is_among_last
 logger = get_logger("rpcfw")
 
 _LEAVING_S = 5.0
-"""How long a client that was asked to go, and has no call in progress, may take to close its connection."""
+"""How long an idle client may take to close its connection after a GOAWAY."""
 _SILENCE_S = 1.0
-"""What comes from a client after this much silence may have been held up on the way."""
+"""Data that arrives after this much silence may have been delayed by the network."""
 _WARNING_INTERVAL_S = 60.0
 
 
 class ServerConnections:
-    """A server's listeners for rpcfw's own protocol, and the connections that they have brought.
+    """A server's listeners for the native protocol, and the connections that they have accepted.
 
     Args:
-        limits: which clients are refused, and when they are asked to go.
-        resources: shared by all of them.
-        table: what is served.
+        limits: the limits for rejecting and disconnecting clients.
+        resources: shared by all connections.
+        table: the served methods.
         dispatcher: runs the calls.
-        report_load: what clients are told with the answers to their heartbeats.
+        report_load: returns the load figures for heartbeat responses.
 
     Attributes:
-        leaving: when each connection was asked to go that was.
+        leaving: the connections that were asked to close, with the time of the request.
     """
 
     def __init__(
@@ -68,30 +68,30 @@ class ServerConnections:
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Where they listen, with the actual ports."""
+        """The listening endpoints, with their actual ports."""
         return tuple(listener.endpoint for listener in self._listeners)
 
     async def listen(self, endpoint: Endpoint, transport: Transport) -> None:
-        """Listen at one more endpoint."""
+        """Listen on an additional endpoint."""
         self._listeners.append(await transport.listen(endpoint, self.accept))
 
     def hang_up(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         for listener in self._listeners:
             listener.close()
 
     def send_away(self) -> None:
-        """Ask all clients to make their next calls elsewhere."""
+        """Ask all clients to send new calls elsewhere."""
         for connection in list(self._open):
             connection.send_away("the server is shutting down")
 
     async def emptied(self) -> None:
-        """Wait until no client is connected any more."""
+        """Wait until all clients have disconnected."""
         while self._open:
             await self._emptied.wait()
 
     def cut_off(self) -> list[ServerConnection]:
-        """Close all connections and cancel what runs on them. Returns those that have yet to end."""
+        """Close all connections and cancel their handlers. Returns the connections, which may still be closing."""
         self._stopped = True
         if self._sweeper is not None:
             self._sweeper.cancel()
@@ -99,7 +99,7 @@ class ServerConnections:
         for connection in cut_off:
             if connection.running:
                 logger.warning(
-                    "%d calls of %s were cut off at the end of the grace",
+                    "%d calls of %s were cancelled at the end of the grace period",
                     connection.running,
                     connection.session.peer_name,
                 )
@@ -112,7 +112,7 @@ class ServerConnections:
             await listener.wait_closed()
 
     def accept(self) -> asyncio.BufferedProtocol:
-        """The receiver of a new link."""
+        """Create the asyncio protocol for a new link."""
         limits = self._limits
         connection = ServerConnection(
             self._resources,
@@ -139,7 +139,7 @@ class ServerConnections:
         if len(self._open) > limits.max_connections:
             self._refuse(connection, f"{limits.max_connections:,} connections, which is its limit")
         elif sock is not None and is_among_last(sock.fileno()):
-            self._refuse(connection, f"hardly any of its {descriptor_limit():,} file descriptors left")
+            self._refuse(connection, f"almost none of its {descriptor_limit():,} file descriptors left")
 
     def _refuse(self, connection: ServerConnection, has: str) -> None:
         connection.refuse(f"this server has {has}; call another one")
@@ -155,7 +155,7 @@ class ServerConnections:
             self._emptied.set()
 
     def sweep(self) -> None:
-        """Look at every connection about once a second: unfinished handshakes, idle and old ones, those that stay."""
+        """Check all connections for timeouts: handshake, stalled message, GOAWAY, age and idleness. Repeats itself."""
         loop, limits = asyncio.get_running_loop(), self._limits
         now = loop.time()
         for connection, opened_at in list(self._open.items()):
@@ -173,7 +173,7 @@ class ServerConnections:
             elif connection in self.leaving:
                 quiet = connection.running == 0 and not connection.session.receiving
                 if quiet and now - self.leaving[connection] >= _LEAVING_S:
-                    connection.session.close("the client was asked to go and stayed")
+                    connection.session.close("the client did not disconnect when asked to")
             elif limits.max_age_s is not None and age_s >= limits.max_age_s:
                 self._send_away(connection, "the connection has reached its age limit; connect again")
             elif (

@@ -1,7 +1,7 @@
-"""The table of a server's methods, and one call in progress on a connection, which sends its own reply."""
+"""A server's method table, and the state of one call on a native connection."""
 
 # pyright: reportGeneralTypeIssues=false
-# (it counts the fields of the base before those of ServerExchange, and msgspec after them, as they are given by name)
+# Pyright puts the base's keyword-only fields before those of ServerExchange, but msgspec puts them last.
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.speedups import choice
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error
-from rpcfw._protocols.native.failures import pack_told
+from rpcfw._protocols.native.failures import pack_caller_error
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.streams import HELD_BYTES, ItemReceiver, ItemSender
@@ -37,10 +37,10 @@ from rpcfw.errors import Code, RpcError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodTable:
-    """The methods of a server by number, as the handshake says.
+    """A server's methods, indexed by the numbers sent in the handshake.
 
     Attributes:
-        compiled: the unary methods by number, for the compiled core; None for the others.
+        compiled: the unary methods by number, for the compiled core. Other entries are None.
     """
 
     entries: Sequence[ServedMethod | None]
@@ -71,12 +71,12 @@ class Connection(Protocol):
 
 
 class ServerExchange(ServerContext, eq=False):
-    """One call in progress on a connection, from its request to the end of its handler.
+    """One call on a connection, from its request until its handler ends.
 
     Attributes:
-        stream: its number.
-        silent: the client wants no reply any more.
-        context: of its handler, where the compiled core runs that and observers have been told of it.
+        stream: the stream ID.
+        silent: whether the client expects no reply, because the call is one-way or was cancelled.
+        context: the handler's context. Only set if the compiled core runs the handler and has notified observers.
     """
 
     connection: Connection
@@ -99,7 +99,7 @@ class ServerExchange(ServerContext, eq=False):
         return self.connection.session.peer_certificate
 
     def set_reply_metadata(self, metadata: Metadata) -> None:
-        """Send these with the reply."""
+        """Add metadata to the reply."""
         merged = {**(self.reply_metadata or {}), **metadata}
         size, limit = len(pack_metadata(merged)), self.connection.session.writer.limits.max_metadata_bytes
         if size > limit:
@@ -110,9 +110,9 @@ class ServerExchange(ServerContext, eq=False):
         self.reply_metadata = merged
 
     def reply(self, method: ServedMethod, result: Any, body: Encoded | None = None) -> Awaitable[None] | None:
-        """Send what the handler returned. Pass `body` if the result is already encoded.
+        """Send the handler's result. Pass `body` if the result is already encoded.
 
-        Raises RpcError if the result does not fit its type, is too large, or no memory is left for it.
+        Raises RpcError if the result does not match its type, is too large, or exceeds the memory budget.
         """
         if self.sender is not None:
             return self._send_items(self.sender, method, result)
@@ -146,7 +146,7 @@ class ServerExchange(ServerContext, eq=False):
                 "accepts; return a stream, or raise max_message_bytes there",
             )
         if size >= HELD_BYTES or self.reply_metadata:
-            session.budget.give(self.held)  # the request's memory; its handler has ended
+            session.budget.give(self.held)  # release the request's memory, since its handler has ended
             self.held = 0
         if size >= HELD_BYTES:
             self.connection.dispatcher.hold(self, size)
@@ -163,11 +163,11 @@ class ServerExchange(ServerContext, eq=False):
             self._send_checked(b"")
 
     def fail(self, method: ServedMethod | None, error: Exception, *, refused: bool) -> None:
-        """Send why the call has failed."""
+        """Send an error reply."""
         if self.silent:
             return
-        writer, body = self.connection.session.writer, pack_told(self.codec, error)
-        if writer.drop(self.stream):  # in the middle of a large item, the client would misread a REPLY
+        writer, body = self.connection.session.writer, pack_caller_error(self.codec, error)
+        if writer.drop(self.stream):  # the client would misread a REPLY in the middle of a large item
             self._reset(b"the handler was cancelled while it sent an item")
             return
         flags, limit = END | ERROR | (REFUSED if refused else 0), writer.limits.max_message_bytes
@@ -199,7 +199,7 @@ class ServerExchange(ServerContext, eq=False):
         self.connection.session.writer.send(RESET, 0, 0, self.stream, int(code), reason)
 
     def finish(self) -> None:
-        """Nothing of the call is left."""
+        """Release the call's streams and remove it from the connection."""
         # The observation may hold an error whose traceback refers to a stream's end: a reference cycle.
         if self.sender is not None:
             self.sender.traffic = None

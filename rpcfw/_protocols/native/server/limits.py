@@ -14,25 +14,34 @@ from rpcfw._protocols.native.busy_poller import DEFAULT_TURNS
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of a server. What is over one is refused, with the reason. Times in seconds, None for never.
+    """Resource limits and timeouts for a server.
+
+    Connections and calls that exceed a limit are rejected with an error that names it. All times are in seconds, and
+    None disables a timeout.
+
+    Example:
+        ```python
+        server = rpcfw.serve(Shop(), limits=rpcfw.Limits(max_running=500, threads=8))
+        ```
 
     Attributes:
-        max_connections: clients connected at a time; fewer where the process may not open as many files (ulimit -n).
-        max_running: handlers running at a time, counted until they have really ended.
-        max_memory_bytes: for large messages, arriving or being handled.
-        threads: for methods that block (``offload="thread"``).
-        processes: for methods that compute (``offload="process"``).
-        handshake_timeout_s: a connection that has not said HELLO by then is closed.
-        stall_s: a connection is closed when a large message on it has stalled for this long.
-        keepalive_s: a silent client is pinged after this time,
-        keepalive_timeout_s: and given up when the ping stays unanswered this long.
-        min_ping_interval_s: a client that pings more often is sent away.
-        idle_s: a connection without calls is closed after this time.
-        max_age_s: a connection is asked to reconnect at this age, so that load spreads after a deployment.
-        block_threshold_s: a loop turn longer than this is reported with the method and the stack.
-        busy_poll_turns: how many turns of the loop the next call is looked out for before the loop sleeps, where that
-            pays; a turn takes some 1.5 microseconds. 0: sleep at once.
-        connection: limits of each connection: frames, messages, metadata, calls, stream windows.
+        max_connections: the maximum number of client connections. The limit on open files (`ulimit -n`) may lower it.
+        max_running: the maximum number of concurrent handlers. A cancelled handler counts until it exits.
+        max_memory_bytes: the memory budget for large messages that are being received or handled.
+        threads: the size of the thread pool for blocking methods (`offload="thread"`).
+        processes: the size of the process pool for CPU-bound methods (`offload="process"`).
+        handshake_timeout_s: how long a new connection may take to send its handshake.
+        stall_s: how long a large message may make no progress before its connection is closed.
+        keepalive_s: how long a client may be silent before the server sends a ping.
+        keepalive_timeout_s: how long to wait for the response to a ping before closing the connection.
+        min_ping_interval_s: the minimum interval between a client's pings. Clients that keep pinging more often are
+            disconnected.
+        idle_s: how long a connection without calls stays open.
+        max_age_s: the connection age at which a client is asked to reconnect. This rebalances load after a deployment.
+        block_threshold_s: how long the event loop may be blocked before the server logs the method and its stack.
+        busy_poll_turns: the number of event loop iterations to poll for the next call before sleeping, at about 1.5
+            microseconds each. Polling is only used while it reduces latency, and 0 disables it.
+        connection: the per-connection limits for frames, messages, metadata, calls and stream windows.
     """
 
     max_connections: int = 10_000
@@ -51,7 +60,7 @@ class Limits:
     busy_poll_turns: int = DEFAULT_TURNS
     connection: ConnectionLimits = dataclasses.field(default_factory=ConnectionLimits)
 
-    # older names
+    # Former names.
     spin_turns: int = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()
 

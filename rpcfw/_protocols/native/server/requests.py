@@ -1,7 +1,7 @@
-"""Turns the requests of a server's connection into calls, and hands them to `Dispatcher.run`.
+"""Converts the requests on a server connection into calls and passes them to `Dispatcher.run`.
 
-Requests over a limit are rejected before any work is done. Handlers count until they have really ended, and not until
-their stream was reset (the HTTP/2 rapid reset).
+Requests over a limit are rejected before any work is done. A handler counts until it exits, even if its stream was
+reset. This protects against attacks like HTTP/2 Rapid Reset.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ class ServerRequests:
         dispatcher: Dispatcher,
         on_closed: Callable[[], None],
     ) -> None:
-        """Begin without calls.
+        """Start with no calls.
 
         Args:
-            session: carries the frames.
-            table: what is served.
-            dispatcher: runs the calls, those of the server's other connections as well.
-            on_closed: called once when the link is gone and no handler of it runs any more.
+            session: sends and receives the frames.
+            table: the served methods.
+            dispatcher: runs the calls of all connections of the server.
+            on_closed: called once when the link has closed and all of its handlers have ended.
         """
         self.session = session
         self._loop = asyncio.get_running_loop()
@@ -78,25 +78,25 @@ class ServerRequests:
         self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
         self._rested_at = self._loop.time()
         self._max_streams = session.settings.max_streams
-        self._silent = 0  # handlers of calls that want no reply
+        self._silent = 0  # the number of running calls that expect no reply
         self._streams = ServerStreams(session, self._exchanges)
-        self._compiled: Any = None  # what runs plain requests in the compiled core
+        self._compiled: Any = None  # the compiled handler for small unary requests
 
     @property
     def running(self) -> int:
-        """Handlers of this connection that have not ended."""
+        """The number of handlers running for this connection."""
         return len(self._exchanges)
 
     @property
     def idle_since(self) -> float:
-        """When the last call ended. Has no meaning while one runs."""
+        """The time at which the last call ended. Only meaningful while no call is running."""
         return self._rested_at if self._compiled is None else max(self._compiled.last, self._rested_at)
 
     def expect_late(self) -> None:
-        """Start the next handlers a turn of the loop later, since nothing has come for a while.
+        """Delay the next handlers by one loop iteration, because the connection has been silent.
 
-        What comes next may have been delayed by the network, with the RESET of a caller who has given up right behind
-        its call. The handler of such a call then does not run at all.
+        The next data may have been delayed by the network, so a request may be followed directly by its RESET. With the
+        delay, the handler of such a call never runs.
         """
         self._start_task = self._start_later
         if self._compiled is not None:
@@ -111,10 +111,10 @@ class ServerRequests:
         if self._compiled is not None:
             self._compiled.paused = False
 
-    # requests
+    # Requests
 
     def _request(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Take a REQUEST frame: start its call, or reject it."""
+        """Handle a REQUEST frame by starting or rejecting its call."""
         exchanges, dispatcher = self._exchanges, self.dispatcher
         if stream in exchanges:
             raise ProtocolError(f"stream {stream} is in use; stream ids only go up")
@@ -204,7 +204,7 @@ class ServerRequests:
     def _refuse(
         self, flags: int, stream: int, error: RpcError, asked: ServedMethod | str, metadata: bytes
     ) -> None:
-        """Refuse a request for a method, or for the name of none."""
+        """Reject a request. `asked` is the requested method, or its name if it does not exist."""
         if flags & ONEWAY:
             is_known = not isinstance(asked, str)
             path = asked if isinstance(asked, str) else asked.codec.path
@@ -219,7 +219,7 @@ class ServerRequests:
         self.dispatcher.explain(context, asked, metadata, error, send)
 
     def _silence(self, exchange: ServerExchange) -> None:
-        """The client wants no reply, or no longer."""
+        """Mark a call as expecting no reply."""
         self._silent += not exchange.silent
         exchange.silent = True
 
@@ -231,8 +231,8 @@ class ServerRequests:
     def _check_streams(self, flags: int) -> None:
         """Raise RpcError if the client may not open another call with these flags.
 
-        The client does not count calls without a reply, because it cannot know when their handlers end. The same number
-        of those may run in addition.
+        The client does not count calls without a reply, because it cannot know when their handlers end. Up to
+        `max_streams` such calls may therefore run in addition.
         """
         most, silent = self._max_streams, self._silent
         if len(self._exchanges) - min(silent, most) >= most or (flags & ONEWAY and silent >= most):
@@ -246,10 +246,10 @@ class ServerRequests:
         logger.warning("refused a call of %s: %s", self.session.peer_name, message)
         return RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
 
-    # calls that end
+    # Call completion
 
     def forget(self, exchange: ServerExchange) -> None:
-        """A call has ended, and its handler."""
+        """Remove a call whose handler has ended."""
         del self._exchanges[exchange.stream]
         if exchange.silent:
             self._silent -= 1
@@ -257,7 +257,7 @@ class ServerRequests:
             self._rest()
 
     def _rest(self) -> None:
-        """No handler runs any more."""
+        """Mark the connection as idle, and finish closing it if the link is gone."""
         self._rested_at = self._loop.time()
         if self.session.closed:
             self._end()

@@ -1,6 +1,6 @@
-"""The streams of a server's calls: opened with the request, and fed with the client's items and credit.
+"""The streams of a server's calls. They open with the request and receive the client's items and credit.
 
-One end of a stream is in `streams`. It belongs to the `ServerExchange` of its call, and ends with that.
+`native.streams` implements the stream ends. Each belongs to its call's `ServerExchange` and closes with it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from rpcfw._protocols.native.wire.frames import CREDIT, END, UNKEPT
 
 
 class ServerStreams:
-    """Opens the streams of a server's connection, and takes the frames that are for them.
+    """Opens the streams of a server connection and dispatches their frames.
 
     Args:
-        session: carries the frames.
-        exchanges: the calls in progress by stream, kept by the connection.
+        session: sends and receives the frames.
+        exchanges: the calls in progress by stream ID, maintained by the connection.
     """
 
     def __init__(self, session: Session, exchanges: Mapping[int, ServerExchange]) -> None:
@@ -31,13 +31,13 @@ class ServerStreams:
     def open(
         self, exchange: ServerExchange, stream: int, flags: int, arguments: tuple[Any, ...]
     ) -> tuple[Any, ...]:
-        """Open what streams a call has; returns its arguments, with the client's stream among them.
+        """Open a call's streams, and return its arguments including the client's stream.
 
         Args:
-            exchange: the call, which gets the ends.
-            stream: its number.
-            flags: of its REQUEST.
-            arguments: as decoded from it.
+            exchange: the call, which receives the sender and receiver.
+            stream: the stream ID.
+            flags: the flags of the REQUEST frame.
+            arguments: the arguments decoded from the REQUEST frame.
         """
         codec, writer = exchange.codec, self._session.writer
         if codec.items_out is not None:
@@ -57,10 +57,10 @@ class ServerStreams:
         return codec.with_stream(arguments, receiver.items())
 
     def take_items(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Take an ITEMS frame."""
+        """Handle an ITEMS frame."""
         exchange = self._exchanges.get(stream)
         if exchange is None or exchange.receiver is None:
-            return  # the handler has ended or did not ask for a stream
+            return  # the handler has ended or takes no stream
         receiver = exchange.receiver
         if extra or len(body):
             problem = receiver.take(body, extra, kept=not flags & UNKEPT)
@@ -70,7 +70,7 @@ class ServerStreams:
             receiver.end()
 
     def take_credit(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Take a CREDIT frame."""
+        """Handle a CREDIT frame."""
         exchange = self._exchanges.get(stream)
         if exchange is not None and exchange.sender is not None:
             exchange.sender.grant(extra)

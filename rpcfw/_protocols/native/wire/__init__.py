@@ -1,1 +1,1 @@
-"""The protocol without I/O: bytes in, frames out, with time passed in. docs/reference/wire-format.md is its specification."""
+"""A sans-I/O implementation of the protocol that docs/reference/wire-format.md specifies."""

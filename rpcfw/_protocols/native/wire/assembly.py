@@ -1,6 +1,6 @@
-"""Messages that arrive in chunks: each chunk goes to its place in the buffer of the whole.
+"""Reassembles chunked messages by writing each chunk to its position in the message's buffer.
 
-A message for which there is no memory is read past, so that the connection goes on and only its call fails.
+If there is no memory for a message, it is read and discarded. Only its call fails, and the connection stays open.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from rpcfw.errors import ProtocolError
 
 
 class Assembly:
-    """A message on its way in chunks.
+    """A chunked message that is being received.
 
     Attributes:
-        total: its size.
-        body: its buffer; None once there was no memory for it.
-        filled: how much of it has come.
-        held: how much memory it counts for. A buffer that takes memory only as it is filled counts as far as it is.
-        unallocated: whether it was the system that had no memory, and not the budget.
+        total: the size of the message.
+        body: the buffer, or None if there was no memory for it.
+        filled: the number of bytes received so far.
+        held: the number of bytes counted against the budget. A lazily allocated buffer only counts its filled part.
+        unallocated: whether the system ran out of memory, as opposed to the budget.
     """
 
     __slots__ = ("body", "filled", "held", "total", "unallocated")
@@ -33,17 +33,17 @@ class Assembly:
 
 
 class Assemblies:
-    """The messages of one connection that arrive in chunks.
+    """The chunked messages being received on one connection.
 
     Args:
-        max_message_bytes: largest message.
-        most: how many may be on their way at a time.
-        budget: memory for them.
-        early: that of it which is taken at once.
-        of_arguments: whether they carry arguments, and not results.
+        max_message_bytes: the maximum size of a message.
+        most: the maximum number of messages in progress.
+        budget: the memory budget for the messages.
+        early: the part of the budget that may be allocated up front.
+        of_arguments: whether the messages carry arguments rather than results.
 
     Attributes:
-        by_stream: those on their way.
+        by_stream: the messages in progress, by stream ID.
     """
 
     __slots__ = ("_budget", "_early", "_max_message_bytes", "_most", "_of_arguments", "by_stream")
@@ -60,23 +60,23 @@ class Assemblies:
 
     @property
     def filled(self) -> int:
-        """How much of all of them has come."""
+        """The total number of bytes received for all messages in progress."""
         return sum(assembly.filled for assembly in self.by_stream.values())
 
     def begin(self, stream: int, total: int, first: bytes | memoryview, *, may_part: bool) -> Assembly:
-        """The first chunk of a message has come.
+        """Start a message when its first chunk arrives.
 
         Args:
-            stream: its number.
+            stream: the stream ID.
             total: the size of the message.
-            first: what has come of it.
-            may_part: whether it may be received in parts.
+            first: the bytes received so far.
+            may_part: whether the message may be received in parts.
 
         Raises:
-            ProtocolError: it is too large, or there are too many.
+            ProtocolError: the message is too large, or too many are in progress.
         """
         if stream == 0:
-            raise ProtocolError("a CHUNK came in stream 0, which carries no messages")
+            raise ProtocolError("received a CHUNK on stream 0, which carries no messages")
         if total > self._max_message_bytes:
             raise ProtocolError(
                 f"stream {stream}: a message of {total:,} bytes is over the limit of {self._max_message_bytes:,}"
@@ -93,16 +93,16 @@ class Assemblies:
                 may_part=may_part and total >= LARGE_BYTES,
                 of_arguments=self._of_arguments,
             )
-        except (MemoryError, OSError):  # it is read past, and its call refused
+        except (MemoryError, OSError):  # the message is discarded and its call rejected
             if taken:
                 self._early.give(total)
         assembly = self.by_stream[stream] = Assembly(total, body)
         return assembly
 
     def place(self, stream: int, kind: int, length: int) -> tuple[memoryview, int]:
-        """Where the body of a frame belongs that carries part of a message, or its end.
+        """Return the buffer for a frame that continues or ends a message, and how many leading bytes to skip.
 
-        Also returns how many of its first bytes do not belong there. Raises ProtocolError for a wrong length.
+        Raises ProtocolError if the frame has the wrong length.
         """
         assembly = self.by_stream[stream]
         left = assembly.total - assembly.filled
@@ -119,7 +119,7 @@ class Assemblies:
         return body.view[start + skipped : start + length], skipped
 
     def drop(self, stream: int) -> None:
-        """Forget a message: it is whole, or its sender has reset the stream and will send no more of it."""
+        """Remove a message that is complete or whose stream was reset."""
         assembly = self.by_stream.pop(stream, None)
         if assembly is None:
             return
@@ -129,7 +129,7 @@ class Assemblies:
             self._budget.give(assembly.held)
 
     def _hold(self, assembly: Assembly, size: int) -> bool:
-        """Count memory for a message; where there is none, the message is read past."""
+        """Reserve budget for part of a message. If there is not enough, the message is discarded."""
         if self._budget.take(size):
             assembly.held += size
             return True

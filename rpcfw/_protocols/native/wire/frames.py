@@ -1,7 +1,7 @@
-"""The frames: a fixed 16-byte header and an opaque body. docs/reference/wire-format.md specifies every byte.
+"""Frames, which have a fixed 16-byte header and an opaque body. See docs/reference/wire-format.md.
 
-Constants and pure functions only. What frames mean to a connection is in `reader`, `handshake` and `window`. With a
-fixed header, sizes are checked before anything is decoded, and bodies are decoded only where they are used.
+This module has only constants and pure functions. `reader`, `handshake` and `window` interpret the frames. The fixed
+header lets the reader check sizes before decoding, and defer decoding until a body is used.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from rpcfw._core.speedups import plain
 from rpcfw.errors import Code, Origin, RpcError
 
 HEADER: Final = plain.HEADER
-"""Body length, frame type, flags, method id, stream id, and a field whose meaning follows from the type."""
+"""The frame header: body length, frame type, flags, method ID, stream ID, and a type-specific extra field."""
 HEADER_BYTES: Final = HEADER.size
 
-# frame types
+# Frame types
 HELLO: Final = 0
 REQUEST: Final = 1
 REPLY: Final = plain.REPLY
@@ -43,70 +43,70 @@ FRAME_NAMES: Final = (
     "CHUNK",
 )
 
-# flags
+# Flags
 END: Final = plain.END
 """The sender sends nothing more on this stream."""
 METADATA: Final = 0x02
 """The body begins with metadata: its length in four bytes, then a msgpack map."""
 END_METADATA: Final = END | METADATA
-"""What a call with metadata and without streams has."""
+"""The flags of a unary request with metadata."""
 ERROR: Final = 0x04
 """A REPLY that carries an error instead of a result."""
 ONEWAY: Final = 0x08
-"""A REQUEST that wants no reply."""
+"""A REQUEST that expects no reply."""
 REFUSED: Final = 0x10
-"""With ERROR: the handler never ran, so the call may be sent again."""
+"""Combined with ERROR: the handler did not run, so the call is safe to retry."""
 PARTED: Final = 0x100
-"""Never sent, and too large for the byte of the flags: set by the reader where it received the body in parts."""
+"""Set by the reader if it received the body in parts. This flag does not fit in the header and is never sent."""
 UNKEPT: Final = 0x200
-"""Never sent either: set by the reader where it had no memory for the message. The body is empty, or `UNALLOCATED`."""
+"""Set by the reader if it had no memory for the message, and never sent. The body is empty or `UNALLOCATED`."""
 UNALLOCATED: Final = b"unallocated"
-"""With UNKEPT: the budget had memory for the message, and the system had none."""
+"""The body of an UNKEPT frame if the budget allowed the message but the system was out of memory."""
 
 MAGIC: Final = 0x46435052
-"""In a HELLO's last header field: "RPCF" as bytes. Shows at the first frame whether the peer speaks this protocol."""
+"""The bytes "RPCF" in the extra field of a HELLO. They identify the protocol in the first frame."""
 VERSION: Final = 1
 
 BY_NAME: Final = 0
-"""The method id of a request that names its method in the metadata entry `METHOD_NAME` instead."""
+"""The method ID of a request that names its method in the metadata entry `METHOD_NAME`."""
 METHOD_NAME: Final = ":method"
 MAX_STREAM_ID: Final = 2**30 - 1
-"""A client then goes on over another connection. 32 bits would do on the wire; up to here Python compares faster."""
+"""After this stream ID, a client opens a new connection. The header allows 32 bits, but Python is faster with 30."""
 TICKS_PER_S: Final = 100_000.0
 _U32 = struct.Struct("<I")
 
 Frame = tuple[int, int, int, int, int, bytes | memoryview]
-"""Type, flags, method id, stream id, the last header field, body."""
+"""A frame as a tuple: type, flags, method ID, stream ID, extra field and body."""
 
 
 def frame(kind: int, flags: int, method: int, stream: int, extra: int, body: bytes = b"") -> bytes:
-    """One frame as bytes."""
+    """Encode a frame."""
     return HEADER.pack(len(body), kind, flags, method, stream, extra) + body
 
 
 def ticks_of(remaining_s: float) -> int:
-    """A remaining time as the header carries it: units of 10 microseconds, rounded down so that no hop adds time."""
+    """Convert a timeout to the header's units of 10 microseconds, rounding down so that no hop adds time."""
     return 0 if remaining_s == math.inf else max(1, min(int(remaining_s * TICKS_PER_S), 0xFFFF_FFFF))
 
 
 def seconds_of(ticks: int) -> float:
-    """The remaining time of a header field; 0 stands for no deadline."""
+    """Convert a header's timeout to seconds. 0 means no deadline."""
     return ticks / TICKS_PER_S if ticks else math.inf
 
 
 METADATA_HEAD_BYTES = _U32.size
-"""The length of metadata is given in this number of bytes before it."""
+"""The size of the length prefix of the metadata."""
 
 
 def with_metadata(metadata: bytes, body: bytes) -> bytes:
-    """A body for a frame with the METADATA flag."""
+    """Return the body for a frame with the METADATA flag."""
     return _U32.pack(len(metadata)) + metadata + body
 
 
 def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes | memoryview]:
-    """Metadata and the rest of a body.
+    """Split a body into its metadata and the rest.
 
-    Raises RpcError RESOURCE_EXHAUSTED beyond `limit`, INVALID_ARGUMENT when it is cut short.
+    Raises RpcError RESOURCE_EXHAUSTED if the metadata exceeds `limit`, or INVALID_ARGUMENT if it is truncated.
     """
     if len(body) < 4:
         message = "a body with metadata must begin with the four bytes of its length"
@@ -125,7 +125,7 @@ def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes |
 
 
 def pack_error(error: RpcError) -> bytes:
-    """The body of a REPLY with the ERROR flag. Details that cannot be serialized are left out, as its message says."""
+    """Encode the body of an error REPLY. If the details cannot be serialized, omit them and note it in the message."""
     try:
         return _pack_error(error)
     except (TypeError, ValueError, OverflowError, RecursionError) as problem:
@@ -147,7 +147,7 @@ def _pack_error(error: RpcError) -> bytes:
 
 
 def unpack_error(body: bytes | memoryview) -> RpcError:
-    """Read an error. What does not fit becomes an INTERNAL error that says so, never an exception of another kind."""
+    """Decode an error reply. A malformed body results in an INTERNAL error instead of an exception."""
     try:
         fields = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
         code, message, details = Code(fields["code"]), fields["message"], fields.get("details")

@@ -1,7 +1,7 @@
-"""The handshake: each side's first frame says what it accepts. The server's frame also lists its methods.
+"""The handshake. Each side's first frame states its limits, and the server's also lists its methods.
 
-Both sides agree on a number for each method, by its name and fingerprint. So calls carry a number, and a difference
-between the interfaces of the two sides is known before the first call.
+The server assigns each method a number and sends it with the method's name and fingerprint. Calls therefore only carry
+a number, and differences between the two interfaces are detected before the first call.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _MAX_MEMORY_CHARS = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodEntry:
-    """A method as the server lists it: `places` is the fingerprint of the names of fields sent by their places."""
+    """A method in the server's handshake. `places` is the fingerprint of the names of positionally encoded fields."""
 
     id: int
     fingerprint: str
@@ -30,10 +30,10 @@ class MethodEntry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hello:
-    """One side's first frame.
+    """The first frame that each side sends.
 
-    `services` maps a service's name to its version and its methods by name; empty from a client. `memory` names what
-    the server remembers of calls with a key, if it does.
+    `services` maps each service name to its version and its methods by name, and is empty for a client. `memory` is the
+    ID of the server's idempotency cache, if it has one.
     """
 
     settings: ConnectionLimits
@@ -41,7 +41,7 @@ class Hello:
     memory: str = ""
 
     def pack(self) -> bytes:
-        """The HELLO frame."""
+        """Encode the HELLO frame."""
         body = {
             "version": VERSION,
             **{
@@ -65,7 +65,7 @@ class Hello:
 
     @classmethod
     def unpack(cls, body: bytes | memoryview) -> Hello:
-        """Read a HELLO's body; unknown entries are passed over. Raises ProtocolError that names what is wrong."""
+        """Decode a HELLO body, ignoring unknown entries. Raises ProtocolError if it is invalid."""
         try:
             fields = msgpack.unpackb(body, max_map_len=10_000, max_array_len=16)
             version = fields["version"]

@@ -1,7 +1,7 @@
-"""Buffers for large bodies. They have the right size from the start, so what is read into them is not copied again.
+"""Buffers for large bodies. They are allocated at their final size, so received data is not copied again.
 
-A body that ends with one binary value may be received in two parts: what goes before, and the value as `bytes`. Where
-`bytes` are declared, the caller gets that value without a copy.
+A body that ends with a binary value may be received in two parts: the prefix, and the value as `bytes`. If the value is
+declared as `bytes`, the caller receives it without a copy.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ _MAX_HEAD_BYTES = 4096
 
 
 class LargeBody:
-    """A large body on its way.
+    """A large body that is being received.
 
     Attributes:
-        head: what goes before `view`; empty where that takes the whole body.
-        view: where the bytes go.
-        taken: how much memory the buffer took at once; 0 when it takes it as bytes come.
+        head: the prefix before `view`. Empty if `view` holds the whole body.
+        view: the buffer to read into.
+        taken: the number of bytes allocated up front, or 0 if the buffer is allocated lazily.
     """
 
     __slots__ = ("_store", "head", "taken", "view")
@@ -36,15 +36,15 @@ class LargeBody:
     def __init__(
         self, size: int, first: bytes | memoryview, *, taken: bool, may_part: bool, of_arguments: bool = True
     ) -> None:
-        """Take a buffer. Raises MemoryError or OSError where the system has none.
+        """Allocate the buffer. Raises MemoryError or OSError if the system is out of memory.
 
         Args:
-            size: of the body.
-            first: what has come of it. It is not put into the buffer.
-            taken: whether to take the memory at once, which is much faster.
-            may_part: whether it may be received in parts.
-            of_arguments: a map in it is one of arguments. In a result it may be a message, whose parts must be joined
-                again: that takes too long for a body whose memory is not taken at once, which may have any size.
+            size: the size of the body.
+            first: the bytes received so far. They are not copied into the buffer.
+            taken: whether to allocate the memory up front, which is much faster.
+            may_part: whether the body may be received in parts.
+            of_arguments: whether a top-level map holds arguments. In a result, a map may be a message whose parts must
+                be joined again. That is too slow for a lazily allocated body, which can have any size.
         """
         self.head = b""
         self.taken = size if taken else 0
@@ -52,25 +52,25 @@ class LargeBody:
         start = binary_start(bytes(first[:_MAX_HEAD_BYTES]), size) if may_part else 0
         if start and (taken or of_arguments or start == _BINARY_HEAD_BYTES):
             self.head = bytes(first[:start])
-            # It takes these bytes over as they are, for nobody else has them, and gives them out again in the end. The
-            # system gives memory for many of them page by page, when they are written.
+            # BytesIO adopts these bytes without copying, because nothing else references them, and returns the same
+            # object in the end. For large sizes, the system allocates each page on first write.
             self._store = _Store(_allocators()[0](size - start))
             self.view = self._store.getbuffer()
         else:
             self.view = memoryview(_allocators()[1](size)) if taken else lazy_buffer(size)
 
     def whole(self) -> memoryview:
-        """What the view has, now that all has come, with `head` of a `bytes`. Write nothing to `view` any more."""
+        """Return the received data, backed by a `bytes` object if `head` is set. Do not write to `view` afterwards."""
         if self._store is None:
             return self.view
-        self.view.release()  # while there is a view of it, the store gives out a copy
+        self.view.release()  # BytesIO returns a copy while a view exists
         return memoryview(self._store.getvalue())
 
 
 class _Store(io.BytesIO):
-    """Bytes that are written through a view of them.
+    """A `BytesIO` that is written through a view.
 
-    The garbage collector may close it while the view exists, where both are dropped with a connection.
+    If both are dropped with their connection, the garbage collector may close it while the view still exists.
     """
 
     __slots__ = ()
@@ -85,56 +85,57 @@ _Allocators = tuple[Callable[[int], bytes], Callable[[int], bytearray]]
 
 @functools.cache
 def _allocators() -> _Allocators:
-    """How to make `bytes`, and a `bytearray`, of a size for a body that fills all of it before anybody sees it."""
+    """Return allocators for `bytes` and `bytearray`. The caller must overwrite the whole buffer before exposing it."""
     _keep_memory()
     return _unfilled() or (bytes, bytearray)
 
 
 def _unfilled() -> _Allocators | None:
-    """Of CPython's own, which leave the memory as it is: to zero it takes a large part of the time to receive it.
+    """Return CPython's allocators for uninitialized buffers, or None if `ctypes` cannot access them.
 
-    None where `ctypes` cannot reach them.
+    Zeroing a buffer would take a large part of the time needed to receive it.
     """
     try:
         import ctypes  # takes milliseconds, and most processes never see a large message
 
-        # new function objects, as those of `pythonapi` are shared by all its users
+        # Create new function objects, because those of `pythonapi` are shared with other libraries.
         prototype = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)
         new_bytes = prototype(("PyBytes_FromStringAndSize", ctypes.pythonapi))
         new_bytearray = prototype(("PyByteArray_FromStringAndSize", ctypes.pythonapi))
-    except Exception:  # whatever a platform without them raises
+    except Exception:  # the exception depends on the platform
         return None
     return functools.partial(new_bytes, None), functools.partial(new_bytearray, None)
 
 
 def _keep_memory() -> None:
-    """Once there are large messages, have the C library keep the memory of some of them when they are freed.
+    """Make the C library retain freed memory for reuse by large messages.
 
-    glibc takes the largest block that was mapped and freed as the measure of what is worth keeping, and else gives back
-    the end of its heap whenever two megabytes of it are free: the next message is then faulted in page by page, which
-    takes longer than to copy it. The block here is never touched, so it costs no memory.
+    glibc derives its trim threshold from the largest block that was mapped and freed. Without this call, it shrinks the
+    heap whenever two megabytes are free at its end. The next message then causes a fault for every page, which is
+    slower than copying it. The block allocated here is never touched, so it uses no memory.
     """
     bytearray(_KEPT_BYTES)
 
 
 def lazy_buffer(size: int) -> memoryview:
-    """A buffer that the system gives memory page by page, when it is written to, not when it is asked for."""
+    """Return a buffer whose pages are only allocated when they are first written."""
     if size < LARGE_BYTES:
         return memoryview(bytearray(size))
     return memoryview(mmap.mmap(-1, size, access=mmap.ACCESS_COPY))  # private: shared pages cost a third more
 
 
 class _Map(list[tuple[object, object]]):
-    """A map as its pairs, so that it is told from an array, and a key that comes twice counts twice."""
+    """A map as a list of pairs. The type distinguishes it from an array, and duplicate keys are preserved."""
 
 
 def binary_start(first: bytes, size: int) -> int:
-    """Where in a msgpack message of `size` bytes the content of the binary value begins that is all of it, or the last
-    value of the map that it is; 0 where there is no such.
+    """Return the offset of the trailing binary value's content in a msgpack message, or 0 if there is none.
+
+    The value must be the whole message, or the last value of a top-level map.
 
     Args:
-        first: the message's first bytes, enough to reach the binary value.
-        size: of the message.
+        first: the first bytes of the message, enough to reach the binary value.
+        size: the size of the message.
     """
     at = first.find(_BINARY)
     while at >= 0:

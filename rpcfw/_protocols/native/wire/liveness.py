@@ -1,7 +1,7 @@
-"""Tells whether the peer of a connection is alive, by its answers to pings. The time is passed in.
+"""Keepalive logic that decides from pings whether a peer is alive. The caller passes in the time.
 
-It detects half-open connections, where pings stay unanswered, and peers that ping too often (as gRPC's keepalive
-enforcement does). It only decides; the connection sends and closes.
+It detects half-open connections, and peers that ping too often (like gRPC's keepalive enforcement). It performs no I/O:
+the connection sends the pings and closes the link.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import enum
 import math
 
 _LATE = 0.1
-"""A look that is late by more than this share of the timeout says that this side did not run, and heard nothing."""
-_EXCUSES = 3
-"""The number of late looks in a row that are excused, so that a loop which is always late still finds a lost peer."""
+"""If a check is late by more than this fraction of the timeout, this process is assumed to have been paused."""
+_MAX_LATE_CHECKS = 3
+"""The number of consecutive late checks to tolerate. The limit lets an overloaded loop still detect a lost peer."""
 
 SLOWER = 1.02
-"""Pings are sent this much more slowly than a peer permits, as the network may bring two of them closer together."""
+"""The safety factor for a peer's minimum ping interval, since network jitter may bring two pings closer together."""
 
 
 class Verdict(enum.Enum):
-    """What to do at a look at the clock."""
+    """The action to take after a keepalive check."""
 
     QUIET = "quiet"
     PING = "ping"
@@ -27,12 +27,12 @@ class Verdict(enum.Enum):
 
 
 class Liveness:
-    """Decides when to ping and when to give up.
+    """Decides when to ping a peer and when to consider it lost.
 
     Args:
-        interval_s: ping after this time without a byte from the peer; `math.inf` for never.
-        timeout_s: the peer is lost when a ping stays unanswered this long.
-        now: the present time in seconds.
+        interval_s: how long the peer may be silent before it is pinged. `math.inf` disables pings.
+        timeout_s: how long a ping may go unanswered before the peer is considered lost.
+        now: the current time in seconds.
     """
 
     def __init__(self, interval_s: float, timeout_s: float, now: float) -> None:
@@ -44,47 +44,47 @@ class Liveness:
         self.round_trip_s = math.nan
 
     def ping_no_more_than(self, every_s: float) -> None:
-        """The peer permits one ping in `every_s` seconds: ping it no sooner than that."""
+        """Raise the ping interval to the peer's minimum of `every_s` seconds."""
         self.interval_s = max(self.interval_s, every_s * SLOWER)
 
     def heard(self, at: float) -> None:
-        """Bytes came last at that time: the peer lived then, whatever they say. May be told late, and again."""
+        """Record when data was last received. It is safe to call this late or repeatedly."""
         self._heard_at = max(at, self._heard_at)
         if at >= self._pinged_at:
             self.round_trip_s = at - self._pinged_at
             self._pinged_at, self._excuses = math.inf, 0
 
     def look(self, now: float) -> Verdict:
-        """What to do now. After PING the caller sends one; time out runs from here.
+        """Return the action to take now. After PING, the caller sends a ping and the timeout starts.
 
-        A look that comes much too late follows a pause of this side, in which no answer could be read: it asks again.
+        If the check is very late, this process was paused and could not read a response, so the peer is pinged again.
         """
         if self._pinged_at != math.inf:
             late_s = now - self.next_look()
-            if late_s > _LATE * self.timeout_s and self._excuses < _EXCUSES:
+            if late_s > _LATE * self.timeout_s and self._excuses < _MAX_LATE_CHECKS:
                 self._excuses += 1
                 self._pinged_at = now
                 return Verdict.PING
             return Verdict.LOST if late_s >= 0 else Verdict.QUIET
-        # compared with the same sum, as a difference may be rounded down each time
+        # Compare with the same sum as the timer, because a difference could be rounded down every time.
         if now >= self.next_look():
             self._pinged_at = now
             return Verdict.PING
         return Verdict.QUIET
 
     def next_look(self) -> float:
-        """When to look again; `math.inf` for never."""
+        """Return the time of the next check, or `math.inf` if none is needed."""
         if self._pinged_at != math.inf:
             return self._pinged_at + self.timeout_s
         return self._heard_at + self.interval_s
 
 
 class PingGuard:
-    """Counts pings that come sooner than allowed.
+    """Counts pings that arrive sooner than allowed.
 
     Args:
-        min_interval_s: shortest time between two pings of a well-behaved peer.
-        strikes: how many may come sooner before the peer is told to go away.
+        min_interval_s: the minimum interval between two pings.
+        strikes: the number of consecutive early pings to tolerate before the peer is disconnected.
     """
 
     def __init__(self, min_interval_s: float, strikes: int = 10) -> None:
@@ -94,7 +94,7 @@ class PingGuard:
         self._early = 0
 
     def ping(self, now: float) -> bool:
-        """A ping came; False when the peer has pinged too often."""
+        """Record a ping. Returns False if the peer has pinged too often."""
         self._early = self._early + 1 if now - self._last < self.min_interval_s else 0
         self._last = now
         return self._early <= self.strikes

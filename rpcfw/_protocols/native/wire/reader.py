@@ -1,8 +1,8 @@
-"""Turns bytes into frames, and has large bodies read straight to their place.
+"""Splits incoming bytes into frames, and reads large bodies directly into their final buffers.
 
-No I/O: the caller reads into `target()` and says how much arrived. Each frame goes to the handler of its type. Every
-size is checked before memory is taken for it. Messages in chunks are joined in `assembly`, memory is counted in
-`budget`. After h11's reader. Buffers of the right size avoid copies, which would take most of the time.
+Like h11's reader, it performs no I/O: the caller reads into `target()` and reports how many bytes arrived. Each frame
+goes to the handler for its type, and every size is checked before memory is allocated. `assembly` joins chunked
+messages, and `budget` tracks memory. Exact-size buffers avoid copies, which would otherwise dominate the time.
 """
 
 from __future__ import annotations
@@ -33,41 +33,42 @@ from rpcfw.errors import ProtocolError
 
 SCRATCH_BYTES = 64 * 1024
 _PEEK_BYTES = 4096
-"""How much is read at a time between the chunks of a message, and after a large one, so that the next chunk or message
-can be read to its place.
-"""
+"""The read size between chunks and after a large message. It is small, so that the next body can be read in place."""
 _TAIL_BYTES = 256
-"""The end of a body in parts is read apart: the caller holds a view of the buffer that it reads to, and `bytes`
-to which there is a view cannot be given out without a copy."""
-_OF_MESSAGES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
-"""Frames that carry a message or part of one. Others may come between the chunks of a message."""
+"""The size of the tail of a multipart body, which is read separately.
+
+The caller holds a view of the buffer that it reads into, and `bytes` cannot be returned without a copy while a view of
+them exists.
+"""
+_MESSAGE_FRAMES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
+"""The frame types that carry all or part of a message. Other types may arrive between a message's chunks."""
 _PARTED = frozenset((REQUEST, REPLY))
-"""Frames whose body may be received in parts, unless it begins with something else than a value."""
-_BEGINS_OTHERWISE = METADATA | ERROR
+"""The frame types whose body may be received in parts, unless it starts with metadata or is an error."""
+_UNPARTED_FLAGS = METADATA | ERROR
 
 _Header = Header
 _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
-"""How an alert and a handshake of TLS begin."""
+"""The first bytes of a TLS alert and a TLS handshake."""
 _TYPE_PLACE = 4
-"""Where a header has the type of its frame."""
+"""The offset of the frame type in the header."""
 
 
 class FrameReader(Splitter):
-    """Turns what a peer sends into frames.
+    """Splits the bytes from a peer into frames.
 
     Args:
-        scratch: the buffer that reads go to; connections of one loop may share one, as each read is handled at once.
-        max_frame_bytes: largest body of one frame.
-        max_message_bytes: largest message joined from chunks.
-        max_assemblies: how many chunked messages may be on their way at a time.
-        budget: memory for chunked messages, shared with other readers.
-        max_hello_bytes: largest body of the first frame, if a stranger may send less than others.
+        scratch: the read buffer. Connections on one loop may share it, because each read is processed immediately.
+        max_frame_bytes: the maximum size of a frame's body.
+        max_message_bytes: the maximum size of a chunked message.
+        max_assemblies: the maximum number of chunked messages in progress.
+        budget: the memory budget for chunked messages, shared with other readers.
+        max_hello_bytes: a lower size limit for the first frame, which comes from an unknown peer.
 
     Attributes:
-        parts: set it to receive a large REQUEST or REPLY that ends with a binary value in parts: its frame comes with
-            the flag PARTED, the `bytes` of that value as its body, and what goes before in `head`.
-        head: see `parts`.
-        error: what the peer did wrong; the frames before it are still good, nothing after it is read.
+        parts: set this to receive a large REQUEST or REPLY in parts if it ends with a binary value. Such a frame has
+            the PARTED flag and the `bytes` of that value as its body.
+        head: the bytes before the binary value of the current PARTED frame.
+        error: the peer's protocol violation, if any. Earlier frames remain valid, and nothing after it is read.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class FrameReader(Splitter):
             max_assemblies,
             budget,
             self._early,
-            of_arguments=max_hello_bytes is not None,  # strangers come to servers, which read arguments
+            of_arguments=max_hello_bytes is not None,  # only servers set this, and they read arguments
         )
         self._assemblies = self._messages.by_stream
         self._max_hello_bytes = max_frame_bytes if max_hello_bytes is None else max_hello_bytes
@@ -109,7 +110,7 @@ class FrameReader(Splitter):
         self.error: ProtocolError | None = None
 
     def target(self) -> memoryview:
-        """Where the next bytes are to be written."""
+        """Return the buffer for the next read."""
         if self._body is not None:
             if self._body_filled < self._direct_end:
                 return self._body[self._body_filled : self._direct_end]
@@ -117,13 +118,14 @@ class FrameReader(Splitter):
         return self._peek if self._assemblies or self._after_large else self._scratch
 
     def received(self, size: int, handlers: OnFrames) -> int:
-        """Take `size` bytes that were written to `target()` and give each frame they complete to its handler.
+        """Process `size` bytes that were written to `target()`, and pass each complete frame to its handler.
 
         Args:
-            size: how many bytes.
-            handlers: by frame type. One that raises ProtocolError ends the reading.
+            size: the number of bytes written.
+            handlers: the handler for each frame type. Reading stops if one raises ProtocolError.
 
-        Returns the number of frames. Bodies stay valid for as long as they are kept.
+        Returns:
+            The number of frames. Handlers may keep the bodies, which remain valid.
         """
         if self._closed:
             return 0
@@ -138,14 +140,14 @@ class FrameReader(Splitter):
             return 0
 
     def fail(self, error: BaseException) -> None:
-        """Read nothing more, as the peer broke a rule. Any other error is raised."""
+        """Stop reading after a ProtocolError. Any other error is re-raised."""
         if not isinstance(error, ProtocolError):
             raise error
         self.error = error
         self.close()
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Take bytes from anywhere, for tests and datagrams: `target` and `received` until all are taken."""
+        """Process `data` through `target` and `received`, and return the frames. Used by tests and for datagrams."""
         frames: list[Frame] = []
         collect = _Collector(frames)
         view = memoryview(data)
@@ -158,23 +160,26 @@ class FrameReader(Splitter):
         return frames
 
     def drop(self, stream: int) -> None:
-        """Forget a message on its way, because its sender reset the stream and will send no more of it."""
+        """Discard a partly received message after its stream was reset."""
         self._messages.drop(stream)
 
     @property
     def progress(self) -> int:
-        """Changes while a message or a large frame is arriving, 0 when none is: shows which one has stalled."""
+        """A value that changes while a message or large frame is arriving, and is 0 otherwise.
+
+        Used to detect stalls.
+        """
         if self._body is not None:
             return 1 + self._body_filled + self._messages.filled
         return len(self._assemblies) + self._messages.filled
 
     @property
     def is_in_large_message(self) -> bool:
-        """Whether a large frame, or a message in chunks, is on its way."""
+        """Whether a large frame or a chunked message is being received."""
         return bool(self._assemblies) or (self._body is not None and len(self._body) >= LARGE_BYTES)
 
     def close(self) -> None:
-        """Give back all memory; nothing more is read."""
+        """Stop reading and release all memory."""
         self._closed, self._rest, self._body = True, b"", None
         self._end_large()
         for stream in list(self._assemblies):
@@ -186,12 +191,12 @@ class FrameReader(Splitter):
         )
 
     def _within(self, header: _Header, body: bytes, handlers: OnFrames) -> int:
-        """Take a whole frame that is a chunk, or comes while messages arrive in chunks."""
+        """Handle a complete frame that is a chunk, or that arrives while chunked messages are in progress."""
         _, kind, flags, method, stream, extra = header
-        if kind == CHUNK or (stream in self._assemblies and kind in _OF_MESSAGES):
+        if kind == CHUNK or (stream in self._assemblies and kind in _MESSAGE_FRAMES):
             place, skipped = self._destination(header, body)
             place[:] = body[skipped:]
-            del place  # a view, see _TAIL_BYTES
+            del place  # release the view; see _TAIL_BYTES
             return self._complete(header, handlers)
         if kind == RESET:
             self.drop(stream)
@@ -199,7 +204,7 @@ class FrameReader(Splitter):
         return 1
 
     def _greet(self, data: bytes) -> None:
-        """Check the first bytes: an alert of TLS, after which nothing follows, has fewer than a header."""
+        """Check the peer's first bytes. TLS is checked first, because a TLS alert is shorter than a frame header."""
         if data[:2] in _TLS_RECORDS and len(data) > _TYPE_PLACE and data[_TYPE_PLACE] != HELLO:
             raise ProtocolError(
                 "the peer speaks TLS, and this side does not: the address of a TLS server starts with tls://"
@@ -214,7 +219,7 @@ class FrameReader(Splitter):
         self._greeted = True
 
     def _begin_direct(self, header: _Header, first: memoryview) -> None:
-        """Read the rest of a frame straight to where its body belongs."""
+        """Start reading the rest of a frame directly into its final buffer."""
         self._rest = b""
         self._header = header
         body, skipped = self._destination(header, first)
@@ -227,14 +232,14 @@ class FrameReader(Splitter):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
     def _is_parted(self, stream: int) -> bool:
-        """Whether the frame that is being read ends a body that is received in parts."""
+        """Return whether the current frame ends a body that is received in parts."""
         if self._large is not None:
             return bool(self._large.head)
         assembly = self._assemblies.get(stream)
         return assembly is not None and assembly.body is not None and bool(assembly.body.head)
 
     def _reach_ahead(self, stream: int, size: int) -> None:
-        """Read the next header with the chunk, to where the next chunk will go, which saves reading it by itself."""
+        """Extend a chunk's read to include the next header, which saves a read. The next chunk overwrites it."""
         assembly = self._assemblies[stream]
         if assembly.body is None:
             return
@@ -244,7 +249,7 @@ class FrameReader(Splitter):
             self._body, self._direct_end, self._ahead = assembly.body.view[start:end], end - start, True
 
     def _received_direct(self, size: int, handlers: OnFrames) -> int:
-        """Bytes came for the frame that is read to where its body belongs, or its tail, and more, to the scratch."""
+        """Process bytes read directly into a frame's buffer, or its tail and any following frames from the scratch."""
         body, filled = self._body, self._body_filled
         assert body is not None
         after = b""
@@ -264,7 +269,7 @@ class FrameReader(Splitter):
     def _finish_direct(self, handlers: OnFrames) -> int:
         header = self._header
         _, kind, _, _, stream, _ = header
-        if kind == CHUNK or (stream in self._assemblies and kind in _OF_MESSAGES):
+        if kind == CHUNK or (stream in self._assemblies and kind in _MESSAGE_FRAMES):
             return self._complete(header, handlers)
         if kind == RESET:
             self.drop(stream)
@@ -275,23 +280,26 @@ class FrameReader(Splitter):
         return 1
 
     def _end_large(self) -> LargeBody | None:
-        """The frame with a buffer of its own has ended. Its handler counts the memory that it keeps."""
+        """Release the budget for the current large frame and return its body.
+
+        Its handler accounts for what it keeps.
+        """
         large, self._large = self._large, None
         if large is not None and large.taken:
             self._early.give(large.taken)
         return large
 
     def _destination(self, header: _Header, first: bytes | memoryview) -> tuple[memoryview, int]:
-        """Where a frame's body belongs: its place in the message it is part of, or a buffer of its own.
+        """Return the buffer for a frame's body, and how many leading bytes of `first` to skip.
 
-        Also returns how many of the body's first bytes, of which there are `first`, do not belong there.
+        The buffer is either the frame's position in a chunked message or a new allocation.
         """
         length, kind, flags, _, stream, extra = header
         if kind == CHUNK and stream not in self._assemblies:
             self._messages.begin(stream, extra, first, may_part=self.parts)
-        if stream in self._assemblies and kind in _OF_MESSAGES:
+        if stream in self._assemblies and kind in _MESSAGE_FRAMES:
             return self._messages.place(stream, kind, length)
-        may_part = self.parts and length >= LARGE_BYTES and kind in _PARTED and not flags & _BEGINS_OTHERWISE
+        may_part = self.parts and length >= LARGE_BYTES and kind in _PARTED and not flags & _UNPARTED_FLAGS
         taken = self._early.take(length, len(first))
         large = self._large = LargeBody(length, first, taken=taken, may_part=may_part)
         return large.view, len(large.head)
@@ -318,16 +326,16 @@ class FrameReader(Splitter):
         _, kind, flags, method, stream, extra = header
         body = large.whole()
         if large.head:
-            if kind in _PARTED and not flags & _BEGINS_OTHERWISE:
+            if kind in _PARTED and not flags & _UNPARTED_FLAGS:
                 flags, self.head = flags | PARTED, large.head
-            else:  # its chunks only looked like a value that may be received in parts
+            else:  # the frame turned out not to allow parts, so join them
                 body = memoryview(large.head + body)
         handlers[kind](flags, method, stream, extra, body)
         self.head = b""
 
 
 class _Collector:
-    """Handlers that put every frame into a list."""
+    """Frame handlers that append every frame to a list."""
 
     def __init__(self, frames: list[Frame]) -> None:
         self._frames = frames

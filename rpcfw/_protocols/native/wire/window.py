@@ -1,8 +1,8 @@
-"""Credit for streams: how much a sender may send before the receiver has consumed what came.
+"""Flow control for streams: credit limits how much a sender may send ahead of the consumer.
 
-An item costs its encoded size plus `ITEM_OVERHEAD`, so that neither large nor many tiny items fill the receiver's
-memory (the idea of HPACK's entry size, RFC 7541 section 4.1). A sender may send while its credit is above zero; a batch
-may take it below, once, so that an item larger than the window can pass.
+An item costs its encoded size plus `ITEM_OVERHEAD`, so that neither large items nor many tiny ones can exhaust the
+receiver's memory. This follows HPACK's entry size (RFC 7541, section 4.1). A sender may send while its credit is above
+zero. One batch may overdraw it, so that an item larger than the window can still be sent.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ MAX_CREDIT = 1 << 31
 
 
 def cost_of(body_bytes: int, items: int) -> int:
-    """What a batch of items takes from the credit."""
+    """Return the credit that a batch of items consumes."""
     return body_bytes + items * ITEM_OVERHEAD
 
 
@@ -27,7 +27,7 @@ class SendWindow:
         self.credit = credit
 
     def grant(self, credit: int) -> None:
-        """Take a CREDIT frame. Raises ProtocolError for an empty or an absurd grant."""
+        """Add the credit from a CREDIT frame. Raises ProtocolError if it is zero or overflows the window."""
         self.credit += credit
         if credit == 0 or self.credit > MAX_CREDIT:
             raise ProtocolError(
@@ -36,7 +36,7 @@ class SendWindow:
 
 
 class ReceiveWindow:
-    """The receiver's side: what the peer may still send, and what was consumed but not yet granted anew."""
+    """The receiver's side of one stream's credit: the peer's remaining credit, and the consumed bytes to grant back."""
 
     __slots__ = ("consumed", "credit", "size")
 
@@ -46,7 +46,7 @@ class ReceiveWindow:
         self.consumed = 0
 
     def arrive(self, cost: int) -> None:
-        """A batch came. Raises ProtocolError when the peer had no credit left."""
+        """Deduct the cost of a received batch. Raises ProtocolError if the peer had no credit left."""
         if self.credit <= 0:
             raise ProtocolError(
                 f"{cost:,} bytes of items arrived without credit; the window is {self.size:,}"
@@ -54,7 +54,7 @@ class ReceiveWindow:
         self.credit -= cost
 
     def consume(self, cost: int) -> int:
-        """The application took a batch; returns the credit to grant now, 0 for none yet."""
+        """Record that the application consumed a batch. Returns the credit to grant now, which may be 0."""
         self.consumed += cost
         if self.consumed * 2 < self.size:
             return 0

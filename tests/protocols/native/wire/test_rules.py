@@ -97,16 +97,16 @@ def request(method: int, stream: int, body: bytes = ARGUMENTS, flags: int = END,
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
-        (GREETING, "a second HELLO came"),
+        (GREETING, "received a second HELLO"),
         (frame(REPLY, END, 0, 1, 0), "a client may not send this frame"),
-        (frame(11, 0, 0, 0, 0), "a frame of an unknown type came"),
-        (frame(255, 0, 0, 0, 0), "a frame of an unknown type came"),
+        (frame(11, 0, 0, 0, 0), "received a frame of an unknown type"),
+        (frame(255, 0, 0, 0, 0), "received a frame of an unknown type"),
         (request(WAIT, 1, b"\x80") + request(WAIT, 1, b"\x80"), "stream 1 is in use"),
         (frame(CHUNK, 0, 0, 1, 1 << 31, b"x"), "over the limit of 16,777,216"),
         (
             request(TOTAL, 1, b"\x80", 0)
             + frame(ITEMS, 0, 0, 1, 2, b"\x91" + msgpack.packb({"id": 1, "item": "x"})),
-            "a batch of 1 items says that it has 2",
+            "a batch of 1 items declares a count of 2",
         ),
         (frame(PING, 0, 0, 0, 1) * 12, "too many pings: at most one every 1 s is allowed"),
         (frame(PONG, 0, 0, 0, 1, b"\xc1"), "the load in a PONG cannot be read"),
@@ -425,7 +425,7 @@ async def test_metadata_of_a_reply_that_cannot_be_read_fails_that_call_alone(
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
-        (GREETING, "a second HELLO came"),
+        (GREETING, "received a second HELLO"),
         (request(GET, 1), "a server may not send this frame"),
         (frame(77, 0, 0, 0, 0), "unknown type"),
     ],
@@ -454,7 +454,7 @@ async def test_a_batch_that_lies_about_its_items_ends_the_connection() -> None:
     host = Host()
     call = await host.asked(_all(host.orders().watch(1)))
     host.say(frame(ITEMS, 0, 0, 1, 0xFFFF_FFFF, msgpack.packb([{"id": 1, "item": "x"}])))
-    assert "a batch of 1 items says that it has 4,294,967,295" in (await outcome(call)).message
+    assert "a batch of 1 items declares a count of 4,294,967,295" in (await outcome(call)).message
 
 
 def batch_of(*values: object) -> bytes:
