@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 
 import pytest
@@ -124,3 +125,21 @@ def test_a_registry_works_without_a_usable_resolve_now(
 
     simulate(scenario, seed=1)
     assert sum("resolve_now" in record.getMessage() for record in caplog.records) == errors
+
+
+async def test_closing_ends_a_lookup_that_swallows_its_cancellation() -> None:
+    started = asyncio.Event()
+
+    class Swallowing(Planned):
+        async def targets(self, name: str) -> DnsAnswer:
+            started.set()
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            return DnsAnswer(())
+
+    registry = DnsRegistry("_shop._tcp.test", lookup=Swallowing())
+    watching = asyncio.ensure_future(anext(registry.watch("shop.Orders"), None))
+    await started.wait()
+    async with asyncio.timeout(30):
+        await registry.close()
+    await asyncio.gather(watching, return_exceptions=True)

@@ -180,7 +180,7 @@ class DnsRegistry:
         rng = self._rng or new_rng()
         loop, min_ttl_s = asyncio.get_running_loop(), self._options.min_ttl_s
         first_delay_s = delay_s = min(_FIRST_RETRY_S, min_ttl_s)
-        failures = 0
+        failures, task = 0, asyncio.current_task()
         while True:
             was_requested, before = followed.requested.is_set(), followed.endpoints
             followed.requested.clear()
@@ -200,6 +200,9 @@ class DnsRegistry:
                     if self._name_for(service) == followed.finder.name:
                         self._publish(service, found.endpoints)
                 pause_s = max(min_ttl_s, min(found.ttl_s, self._options.max_ttl_s))
+            if task is not None and task.cancelling():
+                # On Python 3.11, the `wait_for` in dnspython loses a cancellation that arrives with the answer.
+                raise asyncio.CancelledError
             in_vain = was_requested and followed.endpoints == before
             delay_s = min(delay_s * _EARLY_BACKOFF, min_ttl_s) if in_vain else first_delay_s
             jitter = 1.0 + _SPREAD * rng.random()  # so that clients do not all ask when a record expires
