@@ -133,6 +133,7 @@ async def test_a_flushed_redis_costs_nobody_a_server(place: ServerPlace, redis: 
 async def test_a_restarted_redis_costs_nobody_a_server(place: ServerPlace) -> None:
     one, new = registration(7001), registration(7002)
     async with opened(place) as server, opened(place) as other, opened(place) as client:
+        client._lease_s = 600.0  # it keeps lost registrations for this long, however slow the restart is
         watch = Watch(place, client)
         async with server.register(one):
             await watch.until(one)
