@@ -143,6 +143,7 @@ async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
 def test_worker_timeout_replaces_a_worker_that_hangs(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--worker-timeout", "0.5")
     endpoint, pid = running.serving()
+    running.wait_for("1 worker serves")  # the timeout applies once the supervisor has seen the worker start
     os.kill(pid, signal.SIGSTOP)
     assert f"(pid {pid}) has not responded for 0.5 s" in running.wait_for("--worker-timeout")
     replaced_at, replacement = running.serving()
