@@ -1,6 +1,6 @@
-"""The code generator of `rpcfw gen`, and the comparison of interfaces of `rpcfw check`.
+"""The code generator behind `rpcfw gen` and the compatibility checker behind `rpcfw check`.
 
-It reads `rpcfw._core.interface` and `rpcfw.errors` only, so it needs no running server.
+It depends only on `rpcfw._core.interface` and `rpcfw.errors`, and does not need a running server.
 """
 
 from rpcfw_codegen.errors import CodegenError
@@ -8,7 +8,7 @@ from rpcfw_codegen.files import StaleFile, stale, write
 from rpcfw_codegen.generate import DEFAULT_WIDTH, GeneratedFile, generate
 from rpcfw_codegen.versions import CompatibilityReport, Finding, check, schema_document, schemas_of
 
-Report = CompatibilityReport  # the older name
+Report = CompatibilityReport  # alias for backward compatibility
 
 __all__ = [
     "DEFAULT_WIDTH",

@@ -1,7 +1,7 @@
-"""Finding the type aliases that an annotation uses, so that generated code writes ``Ids`` where the interface does.
+"""Finds the type aliases in an annotation, so that generated code uses the same names as the interface.
 
-A resolved type does not contain the alias: for ``Ids = list[int]`` it is just ``list[int]``. So the names are taken
-from the source of the annotation.
+Resolving ``Ids = list[int]`` yields ``list[int]`` and loses the alias, so the names are taken from the annotation's
+source.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Alias(NamedTuple):
 
 
 def aliases_in(function: Any, parameter: str) -> list[Alias]:
-    """The public aliases in the annotation of a parameter, or of "return"."""
+    """Return the public aliases in the annotation of a parameter, or of "return"."""
     written = annotations_of(function).get(parameter)
     written = getattr(written, "__forward_arg__", written)
     module = getattr(function, "__module__", "")
@@ -52,7 +52,7 @@ def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias
 
 
 def _held(written: Any, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
-    """For annotations that are objects instead of text: the globals that occur in them."""
+    """Yield the global aliases that occur in an evaluated annotation."""
     parts = list(_parts(written))
     for name, value in names.items():
         if _is_alias(name, value) and any(value is part for part in parts):

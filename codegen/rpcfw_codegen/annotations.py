@@ -1,7 +1,7 @@
-"""Writing resolved annotations as source code.
+"""Converts resolved annotations to source code.
 
-Unions are written with ``|``, the generic types of `typing` as the built-in ones, aliases and NewTypes by name. Line
-breaks are made in `layout`, and names are chosen in `names`.
+Unions are written with ``|``, `typing` generics as their built-in equivalents, and aliases and NewTypes by name.
+`layout` handles line breaks and `names` chooses names.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from rpcfw_codegen.names import Names
 
 
 def annotation(hint: Any, names: Names, homes: Homes, aliases: Sequence[Alias] = ()) -> Node:
-    """Write one type.
+    """Convert a type to a source code node.
 
     Args:
-        hint: a resolved annotation, with the metadata of ``Annotated``.
-        names: records the names that the source refers to.
-        homes: the modules whose globals the annotation may use.
-        aliases: the aliases in the original annotation, to be used again.
+        hint: A resolved annotation, including any ``Annotated`` metadata.
+        names: Records the names that the source refers to.
+        homes: The modules whose globals the annotation may use.
+        aliases: The aliases from the original annotation, which are preserved.
     """
     return _Writer(names, homes, aliases).node(hint)
 
@@ -87,11 +87,13 @@ class _Writer:
     def _literal(self, value: Any) -> Node:
         text = literal(value, self.names, self.homes)
         if text is None:
-            raise CodegenError(f"{self.homes[0]} uses Literal[{value!r}], whose value has no source form")
+            raise CodegenError(
+                f"{self.homes[0]} uses Literal[{value!r}], whose value cannot be written as source code"
+            )
         return text
 
     def _annotated(self, hint: Any) -> Node:
-        """Write ``Annotated``, with the metadata that can be written as source. The rest means nothing to a caller."""
+        """Write ``Annotated``, omitting metadata that cannot be written as source. Callers do not need it."""
         inner = self.node(hint.__origin__)
         kept = [text for item in hint.__metadata__ if (text := self._metadata(item)) is not None]
         if not kept:
@@ -99,10 +101,7 @@ class _Writer:
         return subscript(self.names.refer("typing", "Annotated"), [inner, *kept])
 
     def _metadata(self, item: Any) -> str | None:
-        """Write metadata as a literal, or as a call such as ``Meta(gt=0)`` if that makes an equal object.
-
-        None if neither works.
-        """
+        """Write metadata as a literal or as an equivalent call such as ``Meta(gt=0)``. Return None if neither works."""
         if (text := literal(item, self.names, self.homes)) is not None:
             return text
         describe = getattr(item, "__rich_repr__", None)

@@ -1,7 +1,7 @@
-"""Writing the three classes for an interface: stub, blocking stub and skeleton.
+"""Generates the stub, blocking stub and skeleton classes for an interface.
 
-Their base classes, such as `rpcfw.Stub`, are written by name and not imported here, so that the generator works without
-the runtime.
+Base classes such as `rpcfw.Stub` are referenced by name and not imported, so the generator does not depend on the
+runtime.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Constants:
         return self._methods[interface.qualname, method.attribute]
 
     def default(self, interface: Interface, method: MethodSpec, index: int) -> str:
-        """The name for the default of a parameter."""
+        """Return the constant name for a parameter's default."""
         names = self._defaults.setdefault((interface.qualname, method.attribute), {})
         if index not in names:
             parameter = method.parameters[index].name.strip("_").upper()
@@ -76,11 +76,11 @@ class Constants:
         return names[index]
 
     def defaults(self, interface: Interface, method: MethodSpec) -> list[tuple[int, str]]:
-        """The parameters of a method whose defaults have names, with these names."""
+        """Return the index and constant name of each parameter whose default needs a constant."""
         return sorted(self._defaults.get((interface.qualname, method.attribute), {}).items())
 
     def all(self) -> set[str]:
-        """All names in use."""
+        """Return all names in use."""
         defaults = (name for names in self._defaults.values() for name in names.values())
         return {*self._services.values(), *self._methods.values(), *defaults}
 
@@ -163,7 +163,7 @@ class ServiceClasses:
             text = literal(parameter.default, self.names, self._homes(method))
         if text is not None and text_width(text) <= _LONGEST_DEFAULT:
             node = Labelled(label, written, f" = {text}")
-            # A tuple that is too long for the line would break inside, and is easier to read under a name.
+            # A tuple that does not fit on the line is more readable as a named constant.
             if (
                 type(parameter.default) is not tuple
                 or 2 * INDENT + text_width(flat(node)) < self.layout.width
@@ -197,10 +197,10 @@ class ServiceClasses:
         return tuple(dict.fromkeys((self.interface.module, declared_in)))
 
     def _declared_stream(self, method: MethodSpec, parameter: Parameter) -> str:
-        """``AsyncIterable`` if the interface says so, else ``AsyncIterator``."""
+        """Return ``AsyncIterable`` if the interface declares it, otherwise ``AsyncIterator``."""
         try:
             hint = function_hints(self.interface.function(method), {}, {}).get(parameter.name)
-        # the annotation names a local variable of the function around the interface
+        # the annotation refers to a local variable of the enclosing function
         except UnresolvedAnnotation:
             return "AsyncIterator"
         wide = typing.get_origin(hint) is collections.abc.AsyncIterable
@@ -208,7 +208,7 @@ class ServiceClasses:
 
 
 def _receiver(method: MethodSpec) -> str:
-    """``self``, or another name if a parameter is called that."""
+    """Return ``self``, prefixed with underscores if a parameter already has that name."""
     name = "self"
     while any(parameter.name == name for parameter in method.parameters):
         name = f"_{name}"

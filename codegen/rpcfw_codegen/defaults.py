@@ -1,6 +1,6 @@
-"""Writing values as source code: defaults of parameters, members of a Literal, metadata of Annotated.
+"""Converts parameter defaults, Literal members and Annotated metadata to source code.
 
-A value is written only if its source evaluates to the same value. Generated code takes all others from the spec.
+A value is written only if its source evaluates to an equal value. Generated code reads other values from the spec.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rpcfw_codegen.names import Names
 
 
 def literal(value: Any, names: Names, homes: Homes) -> str | None:
-    """Write a value in the style of `ruff format`. None if it cannot be written, or is mutable and would be shared."""
+    """Return a value's source in `ruff format` style, or None if it is mutable or cannot be written."""
     if isinstance(value, enum.Enum):
         return _member(value, names, homes)
     kind = type(value)
@@ -39,9 +39,9 @@ def literal(value: Any, names: Names, homes: Homes) -> str | None:
 
 
 def is_of(value: Any, hint: Any) -> bool:
-    """Whether a type checker accepts the literal for a value where this type is declared.
+    """Return whether a type checker would accept the value's literal for the given type.
 
-    It does not accept a plain literal for a NewType, although both are the same at run time.
+    A plain literal is not accepted for a NewType, although the two are identical at run time.
     """
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Annotated:

@@ -1,7 +1,7 @@
-"""Finding interfaces: imports a module or package, and lists the services that are declared there.
+"""Imports a module or package and finds the interfaces that it declares.
 
-An interface belongs to the module that defines it, not to those that import it. A module that cannot be imported is
-skipped only if it cannot declare an interface. Nothing here writes source code.
+An interface belongs to the module that defines it, not to modules that import it. A module that fails to import is
+skipped only if it cannot contain an interface.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ class Interface:
 
     @property
     def is_contract(self) -> bool:
-        """Whether methods are left to implement: it is a Protocol, or an ABC with abstract methods."""
+        """Whether the class is a Protocol or an abstract class, and so has methods left to implement."""
         return bool(getattr(self.spec.interface, "_is_protocol", False)) or inspect.isabstract(
             self.spec.interface
         )
 
     def function(self, method: MethodSpec) -> Any:
-        """The function that declares a method."""
+        """Return the function that declares a method."""
         declared = inspect.getattr_static(self.spec.interface, method.attribute)
         return inspect.unwrap(getattr(declared, "__func__", declared))
 
@@ -68,12 +68,12 @@ def source_module(text: str, directory: Path) -> SourceModule:
     if is_path(text):
         if not path.exists():
             raise CodegenError(
-                f"no file or folder {text!r} in {directory}; name a module (shop.contract) or its path"
+                f"no file or folder {text!r} in {directory}; specify a module (shop.contract) or its path"
             )
         name, root = locate(path)
         if not name:
             raise CodegenError(
-                f"the folder {text!r} is no package, as it has no __init__.py; name one of its modules"
+                f"the folder {text!r} is not a package because it has no __init__.py; specify one of its modules"
             )
         return SourceModule(name, root)
     if not all(part.isidentifier() for part in text.split(".")):
@@ -84,7 +84,7 @@ def source_module(text: str, directory: Path) -> SourceModule:
 
 
 def _root_of(name: str, directory: Path) -> Path:
-    """The folder from which a module is imported: in the project at `directory`, or where it is installed."""
+    """Return the import root of a module, either in the project at `directory` or where it is installed."""
     root = root_of(name, directory)
     with importing_from(root):
         spec = importlib.util.find_spec(name.partition(".")[0])
@@ -119,22 +119,22 @@ def importing_from(root: Path) -> Iterator[None]:
 
 
 def modules_of(target: SourceModule, leave_out: str = "", *, tolerant: bool = False) -> list[ModuleType]:
-    """Import a module or, for a package, all its modules, sorted by name.
+    """Import a module, or all modules of a package, and return them sorted by name.
 
     Args:
-        target: what to import.
-        leave_out: a subpackage that is not imported.
-        tolerant: skip the target itself if it cannot be imported and declares no interface.
+        target: The module or package to import.
+        leave_out: A subpackage to skip.
+        tolerant: Skip the target itself if it fails to import and declares no interface.
 
     Raises:
-        CodegenError: a module cannot be found or imported.
-        InterfaceError: an interface is not declared correctly.
+        CodegenError: If a module cannot be found or imported.
+        InterfaceError: If an interface is invalid.
     """
     top = target.module.split(".")[0]
     if top not in sys.modules and importlib.util.find_spec(top) is None:
         raise CodegenError(
-            f"no module named {top!r} in {target.root} nor installed; run this in the folder that holds it, "
-            "or give its path"
+            f"no module named {top!r} in {target.root} or the installed packages; run the command in the "
+            "directory that contains it, or specify its path"
         )
     try:
         module = _imported(target.module)
@@ -181,7 +181,7 @@ def _modules_below(package: ModuleType, leave_out: str) -> Iterator[ModuleType]:
 
 
 def namespaces_in(folder: Path) -> list[Path]:
-    """The namespace packages in a folder: subfolders with modules but without an ``__init__.py``."""
+    """Return the namespace packages in a directory: subdirectories with modules but no ``__init__.py``."""
     return [
         inner
         for inner in sorted(folder.iterdir())
@@ -197,7 +197,7 @@ def _imported(name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except InterfaceError:
-        raise  # the message names class, method and fix already
+        raise  # the message already includes the class, the method and the fix
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise CodegenError(f"no module named {error.name!r}; check the name {name!r}") from None
@@ -208,7 +208,7 @@ def _imported(name: str) -> ModuleType:
 
 
 def _may_declare(name: str) -> bool:
-    """Whether a module's source has a decorated class that is no dataclass."""
+    """Return whether a module's source contains a decorated class other than a dataclass."""
     spec = importlib.util.find_spec(name)
     if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
         return False
@@ -221,7 +221,7 @@ def _may_declare(name: str) -> bool:
 
 
 def interfaces_of(module: ModuleType) -> list[Interface]:
-    """The services declared in a module, in the order of their declaration."""
+    """Return the services declared in a module, in declaration order."""
     return list(_interfaces_in(vars(module), module.__name__, "", set()))
 
 
@@ -245,7 +245,7 @@ def _interfaces_in(
 
 
 def _own_spec(cls: type) -> ServiceSpec | None:
-    """The spec that was declared on this class itself, not on a base class."""
+    """Return the spec declared directly on a class, ignoring inherited specs."""
     try:
         spec = spec_of(cls)
     except TypeError:

@@ -1,4 +1,4 @@
-"""Copying docstrings into generated code, quoted, escaped and indented in the style of `ruff format`."""
+"""Formats docstrings for generated code, quoted, escaped and indented in `ruff format` style."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import inspect
 
 
 def docstring(text: str, indent: int) -> list[str]:
-    """The lines of a docstring; none if there is no text."""
+    """Return the source lines of a docstring, or an empty list if there is no text."""
     body, prefix = _escaped(_tidied(text))
     if not body:
         return []
@@ -23,10 +23,7 @@ def docstring(text: str, indent: int) -> list[str]:
 
 
 def _tidied(text: str) -> str:
-    """Remove the indentation of the source.
-
-    This is repeated, as removing spaces from the first line may reveal more.
-    """
+    """Remove source indentation and trailing spaces, repeating until the text no longer changes."""
     while (tidy := "\n".join(line.rstrip() for line in inspect.cleandoc(text).split("\n"))) != text:
         text = tidy
     return text
@@ -37,16 +34,13 @@ def _opened(first: str) -> str:
 
 
 def _ends_open(line: str) -> bool:
-    """Whether the last character would escape a closing quote that follows directly, or join with it."""
+    """Return whether the last character would escape or merge with the closing quotes."""
     backslashes = len(line[:-1]) - len(line[:-1].rstrip("\\"))
     return line[-1:] in ('"', "\\") and backslashes % 2 == 0
 
 
 def _escaped(text: str) -> tuple[str, str]:
-    """Escape what would end the docstring or not be read back.
-
-    Returns the text, and the prefix that its quotes need.
-    """
+    """Escape triple quotes and unprintable characters. Return the text and the string prefix that it needs."""
     printable = all(character.isprintable() or character == "\n" for character in text)
     if printable and '"""' not in text:
         return text, "r" if "\\" in text else ""

@@ -1,7 +1,6 @@
-"""Printing the schemas of a module, package or folder as JSON: `python -m rpcfw_codegen.dump TARGET`.
+"""Prints the schemas of a module, package or directory as JSON: `python -m rpcfw_codegen.dump TARGET`.
 
-It runs as a process of its own. The two versions of a module that `rpcfw check` compares have the same name, and one
-interpreter cannot import both.
+`rpcfw check` runs this in a subprocess, because one interpreter cannot import two versions of the same module.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ _NOT_PRODUCT: Final = {"conftest", "noxfile", "setup", "test", "tests"}
 
 
 def services_in(text: str, directory: Path) -> list[Schema]:
-    """The schemas of the services that a target declares, sorted by name.
+    """Return the schemas of the services in a target, sorted by name.
 
     Args:
-        text: ``shop.contract``, ``shop/contract.py``, a package's folder, or a folder of modules and packages.
-        directory: the folder to which names and relative paths refer.
+        text: A module name, a file path, a package directory, or a directory of modules and packages.
+        directory: The base directory for module names and relative paths.
     """
     found: dict[str, Interface] = {}
     for interface in _interfaces(text, directory):
@@ -74,12 +73,12 @@ def _targets_in(folder: Path) -> list[SourceModule]:
 
 
 def as_json(services: list[Schema]) -> str:
-    """The document that `rpcfw check` reads."""
+    """Serialize schemas in the format that `rpcfw check` reads."""
     return json.dumps(document_of(services), indent=2, ensure_ascii=False) + "\n"
 
 
 def main() -> None:
-    """Print the document, or an error. What modules print during their import goes to stderr."""
+    """Print the schemas or an error as JSON. Output from imported modules is redirected to stderr."""
     try:
         with contextlib.redirect_stdout(sys.stderr):
             document = as_json(services_in(sys.argv[1], Path.cwd()))

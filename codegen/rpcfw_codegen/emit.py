@@ -1,6 +1,6 @@
-"""Writing one generated module: imports, specs, and three classes for each interface.
+"""Generates one module: its imports, specs and the classes for each interface.
 
-The same code runs twice, because names can be chosen only after all of them are known (see `names`).
+The body is generated twice, because name conflicts can be resolved only once all names are known (see `names`).
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ def module_text(interfaces: Sequence[Interface], command: str, place: Place, lay
 
 
 def package_text(target: str, exports: dict[str, list[str]], command: str, layout: Layout) -> str:
-    """Write the ``__init__`` of the output folder, which re-exports every class.
+    """Generate the output package's ``__init__``, which re-exports every class.
 
     Args:
-        target: the module or package that was read.
-        exports: the class names by generated module.
-        command: the command line that makes these files.
-        layout: the line length.
+        target: The source module or package.
+        exports: The class names in each generated module.
+        command: The command that regenerates the files.
+        layout: The line length settings.
     """
     here = Names(Place("here"))
     for module, classes in exports.items():
@@ -103,9 +103,7 @@ def _constants(interfaces: Sequence[Interface]) -> Constants:
 
 
 def _reserved(interfaces: Sequence[Interface], constants: Constants) -> set[str]:
-    """Names that imports must not use: classes, constants, and methods, which would hide an import within their
-    class.
-    """
+    """Return the names that imports must avoid: classes, constants, and methods that would shadow an import."""
     methods: set[MethodSpec] = {
         method for interface in interfaces for method in interface.spec.methods.values()
     }
@@ -114,19 +112,19 @@ def _reserved(interfaces: Sequence[Interface], constants: Constants) -> set[str]
 
 
 def class_names(interface: Interface) -> list[str]:
-    """The names of the classes that are generated for an interface."""
+    """Return the names of the classes generated for an interface."""
     endings = ("Stub", "BlockingStub", "Skeleton") if interface.is_contract else ("Stub", "BlockingStub")
     return [f"{interface.name}{ending}" for ending in endings]
 
 
 def check_class_names(interfaces: Sequence[Interface]) -> None:
-    """Raise CodegenError if two interfaces of a module would lead to the same class name."""
+    """Raise CodegenError if two interfaces in a module would generate the same class name."""
     owners: dict[str, Interface] = {}
     for interface in interfaces:
         for name in class_names(interface):
             other = owners.setdefault(name, interface)
             if other is not interface:
                 raise CodegenError(
-                    f"{interface.module}: {other.qualname} and {interface.qualname} would both give a class {name}; "
-                    "rename one of them"
+                    f"{interface.module}: {other.qualname} and {interface.qualname} would both generate a class "
+                    f"{name}; rename one of them"
                 )

@@ -1,10 +1,10 @@
-"""The error of the code generator."""
+"""The exception raised by the code generator."""
 
 from __future__ import annotations
 
 
 class CodegenError(Exception):
-    """Nothing was generated, for example because a module cannot be imported or a file belongs to the user.
+    """Raised if code generation fails, for example on an import error or to avoid overwriting a user's file.
 
-    The message says how to fix it.
+    No files are written. The message explains how to fix the problem.
     """

@@ -1,7 +1,4 @@
-"""`rpcfw gen`: from a target and an output folder to the text of all generated files.
-
-It connects finding interfaces to writing code. The files are written to disk in `files`.
-"""
+"""Generates the content of all output files for `rpcfw gen`. The `files` module writes them to disk."""
 
 from __future__ import annotations
 
@@ -32,9 +29,9 @@ class GeneratedFile:
     """A generated file.
 
     Attributes:
-        path: where it belongs.
-        text: its content.
-        command: the command line that makes it, which its docstring shows.
+        path: The destination path.
+        text: The file's content.
+        command: The command that regenerates the file, as shown in its docstring.
     """
 
     path: Path
@@ -45,19 +42,20 @@ class GeneratedFile:
 def generate(
     target: str, output: Path, *, width: int = DEFAULT_WIDTH, directory: Path | None = None
 ) -> list[GeneratedFile]:
-    """Generate client stubs and server skeletons for all interfaces that a module or package declares.
+    """Generate client stubs and server skeletons for all interfaces in a module or package.
 
-    Each source module leads to one file of the same name in `output`. The folder's ``__init__`` re-exports all classes.
+    Each source module produces a file of the same name in `output`, whose ``__init__`` re-exports all classes. Pass the
+    result to `write` to save it.
 
     Args:
-        target: ``shop``, ``shop.contract`` or ``shop/contract.py``.
-        output: a folder for generated files only.
-        width: the line length, as for `ruff format --line-length`.
-        directory: the folder to which names and relative paths refer; by default the current one.
+        target: A module name or path, such as ``shop``, ``shop.contract`` or ``shop/contract.py``.
+        output: A directory that contains only generated files.
+        width: The maximum line length, as for `ruff format --line-length`.
+        directory: The base directory for module names and relative paths. Defaults to the current directory.
 
     Raises:
-        CodegenError: the target cannot be read, or the output folder cannot be used. The message says how to fix it.
-        InterfaceError: an interface is not declared correctly.
+        CodegenError: If the target cannot be imported or the output directory cannot be used.
+        InterfaceError: If an interface is invalid.
     """
     directory = (directory or Path.cwd()).resolve()
     output = directory / output
@@ -88,36 +86,33 @@ def generate(
 
 
 def _package_of(target: SourceModule, output: Path) -> str:
-    """The dotted name under which the output is imported; empty if it is outside the target's root."""
+    """Return the dotted name of the output package, or an empty string if it is outside the target's root."""
     output = output.resolve()
     inside = output.is_relative_to(target.root)
     parts = output.relative_to(target.root).parts if inside else (output.name,)
     package = ".".join(parts)
     if not parts or f"{target.module}.".startswith(f"{package}."):
         raise CodegenError(
-            f"the output folder {output} holds the interfaces themselves; give generated files a folder of their own, "
-            f"such as {output / 'stubs'}"
+            f"the output folder {output} contains the interfaces themselves; use a separate folder for generated "
+            f"files, such as {output / 'stubs'}"
         )
     wrong = next((part for part in parts if not part.isidentifier()), None)
     if wrong is not None:
         raise CodegenError(
-            f"no package can be named {wrong!r}, so nothing could import {output}; use letters, digits and _"
+            f"{wrong!r} is not a valid package name, so {output} could not be imported; use letters, digits and _"
         )
     return package if inside else ""
 
 
 def _project_of(output: Path) -> Path | None:
-    """The nearest parent of the output folder that looks like the root of a project."""
+    """Return the nearest parent of the output directory that looks like a project root."""
     return next(
         (p for p in output.resolve().parents if any((p / mark).exists() for mark in _PROJECT_MARKS)), None
     )
 
 
 def _command(target: SourceModule, output: Path, base: Path, width: int) -> str:
-    """The command line that makes the files, to be run in `base`.
-
-    It does not depend on the folder in which it was run now.
-    """
+    """Return the command that regenerates the files from `base`, regardless of the current directory."""
     output = output.resolve()
     path = output.relative_to(base).as_posix() if output.is_relative_to(base) else output.name
     option = "" if width == DEFAULT_WIDTH else f" --width {width}"
@@ -131,7 +126,7 @@ def _command(target: SourceModule, output: Path, base: Path, width: int) -> str:
 
 
 def _stems(target: str, modules: list[str]) -> dict[str, str]:
-    """Names for the generated modules: ``shop.orders.contract`` in the package ``shop`` becomes ``orders_contract``."""
+    """Choose the generated module names: ``shop.orders.contract`` in package ``shop`` becomes ``orders_contract``."""
     stems: dict[str, str] = {}
     for module in modules:
         stem = (
@@ -142,7 +137,7 @@ def _stems(target: str, modules: list[str]) -> dict[str, str]:
         if stem in stems.values():
             other = next(name for name, taken in stems.items() if taken == stem)
             raise CodegenError(
-                f"{other} and {module} would both give {stem}.py; generate one of them by its own name "
+                f"{other} and {module} would both generate {stem}.py; generate one of them separately, "
                 "into its own folder"
             )
         stems[module] = stem

@@ -1,7 +1,6 @@
-"""Finding the module from which generated code should import a class or an alias.
+"""Finds the module from which generated code should import a class or alias.
 
-If a module only imports a name, its import statements are followed to the module that defines it. Strict type checkers
-reject imports of names that a module merely passes on.
+Imports are followed to the defining module, because strict type checkers reject implicit re-exports.
 """
 
 from __future__ import annotations
@@ -19,17 +18,15 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.names import Origin
 
 Homes = tuple[str, ...]
-"""The modules whose globals an annotation may use: that of the interface, and that of a base class which declares the
-method.
-"""
+"""The modules whose globals an annotation may use: the interface's module and that of the method's base class."""
 
 
 def origin_of(thing: Any, homes: Homes) -> Origin:
-    """The module and dotted name from which a class, enum, NewType or named alias can be imported. Both are verified.
+    """Return the module and qualified name for importing a class, enum, NewType or named alias.
 
     Args:
-        thing: the object to import.
-        homes: modules to search if the object is not found under its own name.
+        thing: The object to import. The result is verified to resolve to it.
+        homes: Modules to search if the object is not found under its own name.
     """
     module, name = (
         getattr(thing, "__module__", ""),
@@ -62,7 +59,7 @@ def _not_importable(thing: Any, module: str, name: str, home: str) -> CodegenErr
             "cannot be imported by generated code; define it at module level"
         )
     return CodegenError(
-        f"{home} uses {thing!r}, which calls itself {module}.{name} but is not found there, so generated code cannot "
+        f"{home} uses {thing!r}, which is named {module}.{name} but is not found there, so generated code cannot "
         f"import it; assign it to that name in {module}, or to a global name in {home}"
     )
 
@@ -84,12 +81,12 @@ def _look_up(module: str, name: str) -> Any:
 
 
 def globals_of(module: str) -> dict[str, Any]:
-    """The global names of an imported module."""
+    """Return the globals of an imported module."""
     return vars(sys.modules[module]) if module in sys.modules else {}
 
 
 def is_called_so(module: str, origin: Origin) -> bool:
-    """Whether a module has this object under the object's own name."""
+    """Return whether a module binds the object to its original name."""
     known = globals_of(module).get(origin.name)
     return known is not None and known is _look_up(*origin)
 
@@ -106,7 +103,7 @@ def assigned_at(module: str, name: str) -> Origin:
 
 @functools.cache
 def _imports_of(module: ModuleType) -> dict[str, Origin]:
-    """The names that a module imports at its top level, with their origins."""
+    """Return the names that a module imports at its top level, with their origins."""
     try:
         tree = ast.parse(inspect.getsource(module))
     except (OSError, TypeError):

@@ -1,7 +1,7 @@
-"""Placeholders for the generated package while its source modules are imported.
+"""Placeholders for the generated package while its source modules are being imported.
 
-Source modules may import their own generated stubs. So they must be importable before these exist, and when they are
-stale. Within `stub_imports`, the generated package consists of modules that have every name.
+Source modules may import their own stubs, which can be missing or stale. Inside `stub_imports`, the generated package
+is replaced by modules that provide any attribute.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Source text that fits a width: brackets, unions and signatures, broken over lines as `ruff format` breaks them.
+"""Wraps brackets, unions and signatures over lines in the same way as `ruff format`.
 
-Why no formatter does this: generated files are committed, and `rpcfw gen --check` compares their text. If a formatter
-made the line breaks, its version on each machine would decide whether a file is stale. If the breaks were not those of
-a formatter, a user who formats the whole project would change the files, and the check would fail from then on.
+A formatter is not run because `rpcfw gen --check` compares committed text, which must not depend on the installed
+formatter version. The output must still match the formatter's, or formatting the project would make the check fail.
 
-The rules are Black's: one line if it fits, else the content on one indented line, else one item per line with a
-trailing comma. Tuples skip the middle step. The tests compare with the real ruff.
+The rules are Black's: use one line if it fits, otherwise put the content on one indented line, otherwise put one item
+per line with a trailing comma. Tuples skip the middle step. The tests compare the output with ruff's.
 """
 
 from __future__ import annotations
@@ -52,26 +51,26 @@ class Labelled:
 
 
 Node = str | Bracket | Either | Labelled
-"""A plain text is never broken."""
+"""A piece of source code. Strings are never split across lines."""
 
 
 def subscript(head: str, items: Iterable[Node]) -> Bracket:
-    """``head[a, b]``."""
+    """Return a node for ``head[a, b]``."""
     return Bracket(head, "[", tuple(items), "]")
 
 
 def call(head: str, items: Iterable[Node]) -> Bracket:
-    """``head(a, b)``."""
+    """Return a node for ``head(a, b)``."""
     return Bracket(head, "(", tuple(items), ")")
 
 
 def tuple_of(items: Iterable[Node]) -> Bracket:
-    """``(a, b)``, ``(a,)``, ``()``."""
+    """Return a node for ``(a, b)``, ``(a,)`` or ``()``."""
     return Bracket("", "(", tuple(items), ")", comma_if_single=True, is_literal=True)
 
 
 def text_width(text: str) -> int:
-    """The number of columns on a screen. Wide characters take two, combining ones none."""
+    """Return the display width of text. Wide characters take two columns and combining characters take none."""
     if text.isascii():
         return len(text)
     return sum(
@@ -144,14 +143,14 @@ class Layout:
     def signature(
         self, opening: str, parameters: Sequence[Node], result: Node, indent: int, after: str
     ) -> list[str]:
-        """Write the head of a function.
+        """Format a function signature.
 
         Args:
-            opening: such as ``async def name``.
-            parameters: the parameters.
-            result: the return type.
-            indent: indentation of the function.
-            after: text after the result, at least a colon.
+            opening: The text before the parameters, such as ``async def name``.
+            parameters: The parameter nodes.
+            result: The return type.
+            indent: The indentation of the function.
+            after: The text after the return type, including the colon.
         """
         margin = " " * indent
         listed = ", ".join(map(flat, parameters))

@@ -17,7 +17,7 @@ from rpcfw_codegen.layout import Bracket, Layout
 
 
 class Origin(NamedTuple):
-    """Where a name comes from: a module, and the name there. If that is empty, the module itself is meant."""
+    """A module and a name within it. An empty name refers to the module itself."""
 
     module: str
     name: str
@@ -25,11 +25,11 @@ class Origin(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Place:
-    """The position of a generated module among packages.
+    """The location of a generated module in the package hierarchy.
 
     Attributes:
-        package: the package that contains it; empty if that cannot be imported from the source's root.
-        roots: folders whose modules count as first-party in the order of imports.
+        package: The containing package, or empty if it cannot be imported from the source root.
+        roots: Directories whose modules are sorted as first-party imports.
     """
 
     package: str
@@ -46,7 +46,7 @@ class Place:
         return "." * (len(own) - shared + 1) + ".".join(other[shared:])
 
     def section(self, spelled: str) -> int:
-        """The section in isort's order: standard library, third party, first party, this package."""
+        """Return the isort section number: standard library, third party, first party or local."""
         top = spelled.split(".", 1)[0]
         if not top:
             return 3
@@ -57,12 +57,11 @@ class Place:
 
 
 class Names:
-    """The names of one generated module.
+    """The names used in one generated module.
 
     Args:
-        place: the position of the generated module.
-        is_known: whether the source module uses this name for the object. If two objects have one name, that one keeps
-            it.
+        place: The location of the generated module.
+        is_known: Returns whether the source module uses an object's name. That object wins a name conflict.
     """
 
     def __init__(self, place: Place, is_known: Callable[[Origin], bool] = lambda _: False) -> None:
@@ -72,7 +71,7 @@ class Names:
         self._settled = False
 
     def refer(self, module: str, name: str = "") -> str:
-        """The name of an object in the generated module: ``Order``, ``BillingOrder``, ``Outer.Inner``."""
+        """Return the generated module's name for an object, such as ``Order``, ``BillingOrder`` or ``Outer.Inner``."""
         first, dot, rest = name.partition(".")
         if module == "builtins" and self._settled and Origin(module, first) not in self._called:
             return f"{self._called[Origin('builtins', '')]}.{name}"
@@ -103,7 +102,7 @@ class Names:
         return 1 if origin.module == "builtins" else 2 if self._is_known(origin) else 3, origin
 
     def imports(self, layout: Layout) -> list[str]:
-        """The lines of the import block, without the ``__future__`` import."""
+        """Return the lines of the import block, without the ``__future__`` import."""
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]] = {}
         members: dict[str, list[str]] = {}
         for (module, name), called in self._called.items():
@@ -159,7 +158,7 @@ def _member_order(name: str) -> tuple[int, tuple[tuple[int, int, str], ...], str
 
 
 def _natural(name: str) -> tuple[tuple[int, int, str], ...]:
-    """A sort key that ignores case and puts ``b2`` before ``b10``."""
+    """Return a case-insensitive sort key that puts ``b2`` before ``b10``."""
     parts: list[tuple[int, int, str]] = []
     digits = ""
     for character in f"{name.lower()}\0":

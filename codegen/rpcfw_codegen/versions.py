@@ -1,6 +1,6 @@
-"""`rpcfw check OLD NEW`: the changes between two versions of interfaces, and which of them break compatibility.
+"""`rpcfw check OLD NEW`: reports the changes between two versions of interfaces and flags breaking ones.
 
-This module reads the schemas of both sides and formats the report. The comparison is in
+This module loads the schemas and formats the report. The comparison is in
 `rpcfw._core.interface.versions.compatibility`.
 """
 
@@ -24,16 +24,16 @@ from rpcfw_codegen.errors import CodegenError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """One change of one service.
+    """A single change to a service.
 
     Attributes:
-        service: the name of the service.
-        method: the method that changed; empty if the change is in the service or a message.
-        path: what changed: ``shop.Orders.place.coupon``, or ``Order.price`` for a field of a message.
-        kind: the kind of change, such as "parameter added".
-        breaking: whether messages that are sent today fail between an old and a new side.
-        message: the path, what changed, its effect, and how to fix it.
-        warning: whether something else is lost or refused, such as a value that only the new side knows.
+        service: The service name.
+        method: The changed method, or empty for a change to the service or a message type.
+        path: The changed element, such as ``shop.Orders.place.coupon`` or the message field ``Order.price``.
+        kind: The kind of change, such as "parameter added".
+        breaking: Whether existing messages fail between the old and the new version.
+        message: A description of the change, its effect and how to fix it.
+        warning: Whether other data may be lost or rejected, such as a value that only the new version knows.
     """
 
     service: str
@@ -46,13 +46,13 @@ class Finding:
 
     @property
     def level(self) -> str:
-        """BREAKING, warning or safe."""
+        """The severity: "BREAKING", "warning" or "safe"."""
         return "BREAKING" if self.breaking else "warning" if self.warning else "safe"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CompatibilityReport:
-    """The changes from OLD to NEW: breaking ones first, then warnings."""
+    """The changes between two versions, with breaking changes first and warnings second."""
 
     old: str
     new: str
@@ -72,11 +72,11 @@ class CompatibilityReport:
         return tuple(finding for finding in self.findings if not (finding.breaking or finding.warning))
 
     def text(self) -> str:
-        """One line per change, and a summary."""
+        """Format the report with one line per change, followed by a summary."""
         return "".join(f"{line}\n" for line in self.lines())
 
     def lines(self) -> list[str]:
-        """The lines of `text`, without line breaks."""
+        """Return the lines of the report, without line breaks."""
         width = max((len(finding.kind) for finding in self.findings), default=0)
         changes = [
             f"{finding.level:8}  {finding.kind:{width}}  {finding.message}" for finding in self.findings
@@ -84,7 +84,7 @@ class CompatibilityReport:
         return [*changes, self.summary()]
 
     def summary(self) -> str:
-        """A sentence with the number of changes of each level."""
+        """Return a sentence with the number of changes at each severity."""
         compared = f"from {self.old} to {self.new}, {_counted(self.services, 'service')}"
         if not self.findings:
             return f"no change {compared}"
@@ -92,7 +92,7 @@ class CompatibilityReport:
         return f"{len(self.breaking)} breaking{warnings} and {_counted(len(self.safe), 'safe change')} {compared}"
 
     def document(self) -> dict[str, Any]:
-        """The report as plain data, for JSON."""
+        """Return the report as JSON-compatible data."""
         return {
             "old": self.old,
             "new": self.new,
@@ -105,15 +105,17 @@ class CompatibilityReport:
 
 
 def check(old: str, new: str, *, directory: Path | None = None) -> CompatibilityReport:
-    """Compare two versions of interfaces.
+    """Compare two versions of interfaces and return a report of the changes.
+
+    The versions are loaded in separate processes, so they can use the same module names.
 
     Args:
-        old: a module or package, the path of either, a folder of them, or a schema file (``*.json``).
-        new: the same for the new version. Modules of the same name on both sides are kept apart.
-        directory: the folder to which names and relative paths refer; by default the current one.
+        old: The old version: a module or package name, a path, a directory of modules, or a ``*.json`` schema file.
+        new: The new version, in any of the same forms.
+        directory: The base directory for module names and relative paths. Defaults to the current directory.
 
     Raises:
-        CodegenError: a side cannot be read. The message says which and why.
+        CodegenError: If either version cannot be loaded.
     """
     directory = directory or Path.cwd()
     before, after = ({s["service"]: s for s in schemas_of(side, directory)} for side in (old, new))
@@ -139,7 +141,11 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
 
 
 def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
-    """The schemas of the services in a module, package, folder or schema file, sorted by name. Raises CodegenError."""
+    """Return the schemas of the services in a module, package, directory or schema file, sorted by name.
+
+    Raises:
+        CodegenError: If the target cannot be loaded.
+    """
     directory = directory or Path.cwd()
     if side.lower().endswith(".json"):
         return _from_file(side, directory)
@@ -148,7 +154,7 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, check=False)
     if done.returncode != 0:
         said = done.stderr.decode(errors="backslashreplace").strip()
-        raise CodegenError(f"{side}: reading it ended with exit code {done.returncode}:\n{said}")
+        raise CodegenError(f"{side}: loading failed with exit code {done.returncode}:\n{said}")
     document = json.loads(done.stdout)
     if "error" in document:
         raise CodegenError(f"{side}: {document['error']}")
@@ -157,12 +163,16 @@ def schemas_of(side: str, directory: Path | None = None) -> list[Schema]:
 
 
 def schema_document(side: str, directory: Path | None = None) -> str:
-    """The text of a schema file, which `check` accepts in place of code. Raises CodegenError."""
+    """Return the content of a schema file, which `check` accepts in place of source code.
+
+    Raises:
+        CodegenError: If the target cannot be loaded.
+    """
     return as_json(schemas_of(side, directory))
 
 
 def _import_path() -> list[str]:
-    """The import path for the child process: where this process found its packages, then PYTHONPATH."""
+    """Return the subprocess's import path: the locations of rpcfw and this package, followed by PYTHONPATH."""
     own = [
         str(Path(str(module.__file__)).parents[depth])
         for module, depth in ((rpcfw._core.interface, 3), (sys.modules[__name__], 1))
@@ -174,7 +184,7 @@ def _from_file(side: str, directory: Path) -> list[Schema]:
     try:
         return read_schemas((directory / side).read_bytes())
     except OSError as error:
-        raise CodegenError(f"{side}: {error.strerror}; name a schema file that exists") from None
+        raise CodegenError(f"{side}: {error.strerror}; check the path of the schema file") from None
     except SchemaFileError as error:
         raise CodegenError(f"{side}: {error}") from None
 

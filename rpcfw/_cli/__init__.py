@@ -1,1 +1,1 @@
-"""The command line: `rpcfw run`, `call`, `list`, `services` and the others. Nothing of rpcfw imports it."""
+"""The `rpcfw` command line interface. The library itself must not import this package."""

@@ -1,7 +1,6 @@
-"""The options that name a server: its URL, TLS files, and the credentials and metadata to send.
+"""Options for connecting to a server: its URL, TLS files, credentials and metadata.
 
-Every command that talks to a server takes these options through the decorator `asks_server`. Connecting is done in
-`rpcfw._cli.targets`.
+Commands get these options from the `asks_server` decorator. The connection is made in `rpcfw._cli.targets`.
 """
 
 from __future__ import annotations
@@ -29,20 +28,20 @@ REGISTRY_VARIABLE = "RPCFW_REGISTRY"
 _URL = re.compile(r"""\s*["']?[A-Za-z][A-Za-z0-9+.-]*://""")
 _HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:]+\]):\d+")
 
-SERVER_PANEL: dict[str, Any] = {"rich_help_panel": "Server and login"}
+SERVER_PANEL: dict[str, Any] = {"rich_help_panel": "Server and authentication"}
 _TLS_FILE: dict[str, Any] = {**SERVER_PANEL, "exists": True, "dir_okay": False, "metavar": "FILE"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Access:
-    """Where to connect, and what to send to be accepted there.
+    """The address, credentials and metadata for connecting to a server.
 
     Attributes:
-        url: of a server or a registry.
-        tls: files with the trusted roots, a certificate and its key; None where the URL's own setting applies.
-        metadata: sent with every call, including the calls that ask the server for its schemas.
-        options: the same as command line options, for a command that the user can copy. Secrets are left out.
-        is_named: False if the user named no server, so that `url` is the default.
+        url: The URL of a server or registry.
+        tls: The CA, certificate and key files. None means that the setting in the URL applies.
+        metadata: Sent with every call, including schema requests.
+        options: The equivalent command line options, without secrets, for use in suggested commands.
+        is_named: False if the user did not specify a server and `url` is the default.
     """
 
     url: str
@@ -54,7 +53,7 @@ class Access:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The raw values of the options. `access` checks them."""
+    """The unvalidated option values. Call `access` to validate them."""
 
     endpoint: str | None = None
     registry: str | None = None
@@ -65,19 +64,19 @@ class ServerOptions:
     key: Path | None = None
 
     def access(self, place: str = "", *, prefers_registry: bool = False) -> Access:
-        """Choose the server: the one that was named, else the one in the environment, else the default.
+        """Resolve the server from the command line, the environment or the default, in that order.
 
         Args:
-            place: the URL given before the other arguments; see `split_url`.
-            prefers_registry: the command is about registries, so their environment variable and default come first.
+            place: The URL given as the first positional argument; see `split_url`.
+            prefers_registry: Prefer the registry's environment variable and default URL.
 
         Raises:
-            CommandError: two servers were named, or the metadata or token cannot be read.
+            CommandError: If two servers were specified, or the metadata or token cannot be read.
         """
         named = [url for url in (place, self.endpoint, self.registry) if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
-            raise CommandError(f"{both} both say which server to ask; keep one of them", Exit.USAGE)
+            raise CommandError(f"{both} both specify the server; use only one of them", Exit.USAGE)
         said = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
         url = said or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
         sent = read_metadata(self.metadata, self.token_file)
@@ -93,7 +92,7 @@ class ServerOptions:
 
 
 def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
-    """Separate the URL that may come first in a command's arguments from the rest of them."""
+    """Split a command's arguments into the optional leading URL and the rest."""
     given = [word for word in words if word is not None]
     if given and (_URL.match(given[0]) or _HOST_AND_PORT.fullmatch(given[0])):
         return given[0], given[1:]
@@ -114,7 +113,7 @@ _OPTIONS: dict[str, Any] = {
             **SERVER_PANEL,
             metavar="URL",
             help="The server to call, or a registry such as zeroconf://. It may also be the first argument. "
-            f"Default: {ENDPOINT_VARIABLE} of the environment, else {DEFAULT_ENDPOINT}",
+            f"Default: ${ENDPOINT_VARIABLE} if set, otherwise {DEFAULT_ENDPOINT}",
         ),
     ],
     "registry": Annotated[
@@ -136,7 +135,7 @@ _OPTIONS: dict[str, Any] = {
             "--token-file",
             **SERVER_PANEL,
             metavar="FILE",
-            help=f"Log in with the bearer token in this file. Default: {TOKEN_VARIABLE} of the environment",
+            help=f"Authenticate with the bearer token in this file. Default: the token in ${TOKEN_VARIABLE}",
         ),
     ],
     "ca": Annotated[
@@ -144,7 +143,7 @@ _OPTIONS: dict[str, Any] = {
         typer.Option(
             "--ca",
             **_TLS_FILE,
-            help="PEM file with the roots to trust for tls:// servers. It overrides what their URLs say.",
+            help="PEM file with the root certificates to trust for tls:// servers. Overrides ca= in the URL.",
         ),
     ],
     "cert": Annotated[
@@ -158,10 +157,10 @@ _OPTIONS: dict[str, Any] = {
 
 
 def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command the options that name a server. They arrive as its parameter `server`.
+    """Return a decorator that adds the connection options to a command and passes them as `server`.
 
     Args:
-        own: options that replace the ones defined here, by name.
+        own: Replacements for the default option definitions, by name.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -178,7 +177,7 @@ def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., Non
                 log.addHandler(logging.NullHandler())  # the command prints the error itself
             command(**given, server=ServerOptions(**{**told, "metadata": told["metadata"] or ()}))
 
-        run.__signature__ = typed.replace(parameters=parameters)  # type: ignore[attr-defined]  # what Typer reads
+        run.__signature__ = typed.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads this signature
         run.__annotations__ = {}
         return run
 

@@ -60,7 +60,7 @@ def output_folder(output: Path | None) -> Path:
     """Return the output folder. Raises CommandError if none was given."""
     if output is None:
         raise CommandError(
-            "-o DIR is missing: say where the files are to go, or print the schema with --schema", Exit.USAGE
+            "-o DIR is missing: specify an output directory, or print the schema with --schema", Exit.USAGE
         )
     return output
 

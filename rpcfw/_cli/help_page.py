@@ -1,7 +1,7 @@
-"""Help pages and usage errors that fit terminals of any width. Option names and example lines are never cut.
+"""Help pages and usage errors that fit any terminal width without truncating option names or examples.
 
-Typer's own layout is a table that truncates what does not fit. Here the description of an option moves below its name
-if the terminal is narrow.
+Typer's default layout truncates text that does not fit. This one moves an option's description below its name in a
+narrow terminal.
 """
 
 from __future__ import annotations
@@ -20,31 +20,31 @@ from rpcfw._cli.output import Exit, reporting, say, to_json
 
 _MAX_WIDTH = 100
 _MIN_WORDS = 36
-"""The narrowest column for descriptions. With less room, they go below the option names."""
+"""Minimum width of the description column. With less room, descriptions go below the option names."""
 _USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
 """The base class of all usage errors, which Typer does not export."""
 
 
 class Command(TyperCommand):
-    """A command with this kind of help page."""
+    """A command that uses this module's help layout."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Write the page."""
+        """Write the help page."""
         formatter.write("\n".join(_page(self, ctx)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """The options and arguments for the usage line."""
+        """Return the options and arguments for the usage line."""
         return ["[OPTIONS]", *(_as_typed(one) for one in self.get_params(ctx) if _is_argument(one))]
 
 
 class Group(TyperGroup):
-    """A command with subcommands.
+    """A command group that uses this module's help layout.
 
-    For a value that cannot be read it also reports the value, which Typer does not always do.
+    Its usage errors include the invalid value, which Typer sometimes omits.
     """
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Write the page."""
+        """Write the help page."""
         formatter.write("\n".join(_page(self, ctx)))
 
     def invoke(self, ctx: Any) -> Any:
@@ -58,7 +58,7 @@ class Group(TyperGroup):
                 error.message = f"{value!r}: {error.message[:1].lower()}{error.message[1:]}"
             raise
 
-    def main(  # the signature is Typer's
+    def main(  # overrides Typer's method
         self,
         args: Any = None,
         prog_name: str | None = None,
@@ -67,7 +67,7 @@ class Group(TyperGroup):
         windows_expand_args: bool = True,
         **extra: Any,
     ) -> Any:
-        """Run the command line and end the process. Usage errors are reported like all other errors."""
+        """Run the command line and exit. Usage errors use the same format as other errors."""
         try:
             code = super().main(args, prog_name, complete_var, False, windows_expand_args, **extra)
         except typer.Abort:
@@ -84,7 +84,7 @@ class Group(TyperGroup):
 
 
 def _tell(error: Any, *, as_json: bool) -> NoReturn:
-    """Report a usage error and end the process."""
+    """Report a usage error and exit."""
     if type(error).__name__ == "NoArgsIsHelpError":
         with reporting():  # ignores a closed pipe
             typer.echo(error.format_message())
@@ -96,7 +96,7 @@ def _tell(error: Any, *, as_json: bool) -> NoReturn:
     else:
         say(f"error: {message}")
         if error.ctx is not None:
-            say(error.ctx.get_usage(), f"{error.ctx.command_path} --help says more")
+            say(error.ctx.get_usage(), f"Try '{error.ctx.command_path} --help' for help.")
     raise SystemExit(Exit.USAGE)
 
 
@@ -152,7 +152,7 @@ def _is_argument(parameter: Any) -> bool:
 
 
 def _as_typed(argument: Any) -> str:
-    """An argument as the usage line shows it. Brackets are part of its metavar."""
+    """Return an argument's name for the usage line. Any brackets come from its metavar."""
     return str(argument.metavar or argument.name.upper())
 
 
@@ -176,5 +176,5 @@ def _words(parameter: Any) -> str:
 
 
 def _strong(text: str) -> str:
-    """Bold text. The style is removed again where the output is no terminal."""
+    """Make text bold. The style is stripped later if the output is not a terminal."""
     return text if "NO_COLOR" in os.environ else typer.style(text, bold=True)

@@ -15,13 +15,14 @@ from rpcfw._cli.help_page import Command, Group
 from rpcfw._cli.output import EXIT_CODES, EXIT_CODES_SHORT
 from rpcfw._core.speedups import FORM
 
-_ABOUT = "Typed RPC between Python services: serve, call, look, measure, generate, compare."
+_ABOUT = "Run, call, inspect and benchmark typed Python RPC services."
 
 
 app = typer.Typer(
     cls=Group,
     name="rpcfw",
-    help=f"{_ABOUT}\n\n{EXIT_CODES}\n\nResults go to stdout, all else to stderr. rpcfw COMMAND --help shows examples.",
+    help=f"{_ABOUT}\n\n{EXIT_CODES}\n\nResults go to stdout, everything else to stderr. "
+    "For examples, run rpcfw COMMAND --help.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
@@ -40,7 +41,7 @@ def options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """The options of `rpcfw` itself. Its help text is that of `app`."""
+    """Declare the top-level options. The help text comes from `app`."""
 
 
 _COMMANDS: dict[str, Callable[..., None]] = {
@@ -61,7 +62,7 @@ app.add_typer(sim.app, name="sim")
 
 
 def main() -> None:
-    """The entry point of the console script."""
+    """Run the `rpcfw` console script."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the locale lacks instead of failing
         sys.stdout.reconfigure(errors="backslashreplace")
     app(prog_name="rpcfw")

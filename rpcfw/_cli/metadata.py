@@ -1,7 +1,7 @@
-"""The metadata that a command sends with its calls: ``name=value``, ``name=@FILE``, and a bearer token.
+"""Parses the metadata that a command sends: ``name=value``, ``name=@FILE`` and the bearer token.
 
-Other users of the host can read command lines, so a token may come from a file or the environment instead. Values are
-never printed, neither in errors nor in suggested command lines.
+Command lines are visible to other users on the host, so tokens can be read from a file or the environment. Values are
+left out of errors and suggested commands.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ AUTHORIZATION = "authorization"
 TOKEN_VARIABLE = "RPCFW_TOKEN"  # the name of a variable, not a secret
 _BEARER = "Bearer "
 _SHOWN = 8
-"""Number of characters that an error shows of a value that may be secret."""
+"""Number of characters of a possibly secret value to show in an error."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TypedMetadata:
-    """Metadata, and the options that produce it.
+    """Parsed metadata and the options that reproduce it.
 
     Attributes:
-        values: by lower-case name.
-        options: for a command line that the user can copy. Each value that was typed is replaced by ``...``.
+        values: The values by lowercase name.
+        options: Options for suggested commands, with literal values replaced by ``...``.
     """
 
     values: Mapping[str, str] = dataclasses.field(repr=False)
@@ -37,14 +37,14 @@ class TypedMetadata:
 
 
 def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> TypedMetadata:
-    """Read ``--metadata`` and ``--token-file``. Without the latter, the token comes from the environment.
+    """Parse ``--metadata`` and ``--token-file``.
 
     Args:
-        pairs: ``name=value`` or ``name=@FILE`` each. The last one of a name counts.
-        token_file: a file with a bearer token; None for the token in the environment, if there is one.
+        pairs: ``name=value`` or ``name=@FILE`` items. If a name is repeated, the last value wins.
+        token_file: A file with a bearer token, or None to read the token from the environment.
 
     Raises:
-        CommandError: one of them cannot be read. The message does not show its value.
+        CommandError: If a value cannot be read. The message does not reveal the value.
     """
     values, options = _token(token_file)
     for pair in pairs:
@@ -55,7 +55,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
             raise CommandError(f"--metadata {shown!r} is not key=value, such as trace=7", Exit.USAGE)
         try:
             pair.encode()
-        except UnicodeEncodeError:  # it has surrogates, Python's form of bytes that are not UTF-8
+        except UnicodeEncodeError:  # Python represents invalid UTF-8 bytes as surrogates
             message = f"--metadata {name}=... is not UTF-8; set terminal and locale to UTF-8"
             raise CommandError(message, Exit.USAGE) from None
         content = _content(name, text)
@@ -65,7 +65,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
 
 
 def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
-    """The bearer token from a file or the environment, as metadata and as options."""
+    """Read the bearer token from a file or the environment, and return it as metadata and as options."""
     if file is None:
         token, where, options = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE, list[str]()
         if not token.strip():
@@ -76,21 +76,19 @@ def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
     token = token.strip().removeprefix(_BEARER).strip()
     if not token or len(token.split()) > 1:
         what = "has several words" if token else "is empty"
-        raise CommandError(f"{where} {what}; it should hold a token and nothing else", Exit.USAGE)
+        raise CommandError(f"{where} {what}; it must contain only a token", Exit.USAGE)
     return {AUTHORIZATION: f"{_BEARER}{token}"}, options
 
 
 def _content(name: str, text: str) -> str | None:
-    """The content of the file that ``@FILE`` names, without its last line break; None if the text is the value
-    itself.
-    """
+    """Return the content of ``@FILE`` without its trailing newline, or None if the text is a literal value."""
     if not text.startswith("@"):
         return None
     file = Path(text[1:]).expanduser()
     if file.exists():
         return _read(file, f"--metadata {name}={text}").removesuffix("\n")
     if name == AUTHORIZATION:
-        message = f"--metadata {name}={text}: there is no such file; name that of the token after the @"
+        message = f"--metadata {name}={text}: there is no such file; @ must be followed by the path of the token file"
         raise CommandError(message, Exit.USAGE)
     say(f"--metadata {name}={text}: there is no such file, so the text {text!r} is sent")
     return None

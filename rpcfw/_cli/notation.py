@@ -1,6 +1,6 @@
-"""Schemas written as Python source: signatures, message classes and example calls.
+"""Formats schemas as Python signatures, message classes and example calls.
 
-Used by `rpcfw describe` and by errors that show a signature.
+Used by `rpcfw describe` and by error messages that show a signature.
 """
 
 from __future__ import annotations
@@ -21,10 +21,7 @@ _MAX_LINE = 96
 
 
 def signature(method: Schema, definitions: Mapping[str, Schema]) -> str:
-    """Write a signature such as ``async def get(order_id: int) -> Order``, without self.
-
-    Long ones take several lines.
-    """
+    """Format a signature such as ``async def get(order_id: int) -> Order``, wrapping it if it is long."""
     parameters = [as_line(one) for one in parameters_of(method, definitions, constraints=True)]
     result = as_line(spell(method["result"], definitions, constraints=True))
     streams = CallKind(method["kind"]).streams_out
@@ -65,12 +62,12 @@ def _marker(marker: Mapping[str, Any]) -> str:
 
 
 def messages(schema: Schema, methods: Mapping[str, Schema]) -> list[str]:
-    """Write the types that methods use as classes, in the order of their first use."""
+    """Format the types that the methods use as classes, in order of first use."""
     return list(_Messages(schema["definitions"]).of_all(methods.values()))
 
 
 def sample_call(schema: Schema, endpoint: str = "") -> str:
-    """Write a command line that calls the simplest method of a service, by default at the default endpoint."""
+    """Return an example command that calls the service's simplest method."""
     method = simplest_method(schema)
     sample = ["rpcfw", "call", shlex.quote(f"{schema['service']}.{method['name']}")]
     sample += sample_arguments(method, schema["definitions"])
@@ -91,7 +88,7 @@ def _default(named: Schema) -> str:
         return " = ..."
     default = named["default"]
     if named["type"]["kind"] == "bytes" and isinstance(default, str):
-        default = base64.b64decode(default)  # schemas have bytes as base64
+        default = base64.b64decode(default)  # schemas store bytes as base64
     return f" = {default!r}"
 
 

@@ -9,7 +9,9 @@ import typer
 from rpcfw._cli.access import split_url
 from rpcfw._cli.output import CommandError, Exit
 
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON, errors included (on stderr).")]
+JsonOption = Annotated[
+    bool, typer.Option("--json", help="Print results as JSON. Errors go to stderr, also as JSON.")
+]
 DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 MethodArgument = Annotated[
     str,
@@ -33,14 +35,14 @@ TimeoutOption = Annotated[
     float, typer.Option("--timeout", min=0.001, max=40_000, metavar="SECONDS", help="Time limit.")
 ]
 WidthOption = Annotated[
-    int, typer.Option("--width", min=60, metavar="COLUMNS", help="Longest generated line.")
+    int, typer.Option("--width", min=60, metavar="COLUMNS", help="Maximum line length of the generated code.")
 ]
 
 
 def method_at(*words: str | None) -> tuple[str, list[str]]:
-    """Separate the optional URL from the method and its arguments. Raises CommandError if no method is named."""
+    """Separate the optional URL from the method and its arguments. Raises CommandError if the method is missing."""
     place, rest = split_url(words)
     if not rest:
-        where = f"{place} is a server; name a method after it" if place else "no method is named; write one"
+        where = f"{place} is a server address; add a method after it" if place else "missing method; expected"
         raise CommandError(f"{where}: {f'{place} ' if place else ''}SERVICE.METHOD", Exit.USAGE)
     return place, rest

@@ -1,7 +1,7 @@
-"""Printing for all commands: exit codes, errors, tables and JSON.
+"""Output shared by all commands: exit codes, errors, tables and JSON.
 
-Results go to stdout, everything else to stderr. The exit codes are part of the interface, as scripts test them. Text
-from other programs is made safe for a terminal here; JSON keeps its values exactly.
+Results go to stdout and everything else to stderr. Exit codes are a public interface, because scripts depend on them.
+Untrusted text is sanitized for the terminal, but JSON values are preserved exactly.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ class Exit(enum.IntEnum):
 
 EXIT_CODES = """\
 Exit codes:
-  0  done
-  1  the call or the command failed: a declared error, or any other
-  2  wrong usage: options, arguments, values that cannot be read
-  3  no server there, or no reply before the deadline
-  4  the server refused the call: unknown service or method, invalid argument,
-     not allowed, over a limit
-  5  breaking changes found (check), generated files are stale (gen --check)
-  128 + n  ended by signal n: 130 after Ctrl-C, 143 after SIGTERM"""
+  0  success
+  1  the call or command failed, with a declared error or any other error
+  2  usage error: invalid options, arguments or values
+  3  the server is unreachable, or did not reply before the deadline
+  4  the server rejected the call: unknown service or method, invalid argument,
+     access denied, or limit exceeded
+  5  breaking changes found (check), or generated files are stale (gen --check)
+  128 + n  terminated by signal n: 130 after Ctrl-C, 143 after SIGTERM"""
 EXIT_CODES_SHORT = (
-    "Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no server or no reply in time, 4 refused by the server, "
-    "5 breaking changes or stale files. rpcfw --help says more."
+    "Exit codes: 0 success, 1 failure, 2 usage error, 3 server unreachable or timeout, 4 rejected by the server, "
+    "5 breaking changes or stale files. See rpcfw --help for details."
 )
 
 _UNREACHABLE = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
@@ -70,7 +70,7 @@ _NULL_BYTES = "source code string cannot contain null bytes"
 
 
 class CommandError(Exception):
-    """A command cannot do what it was asked. The message says why, and how to fix it."""
+    """An error that ends a command. The message explains the cause and the fix."""
 
     def __init__(self, message: str, code: Exit = Exit.FAILED) -> None:
         super().__init__(message)
@@ -79,7 +79,7 @@ class CommandError(Exception):
 
 @contextlib.contextmanager
 def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
-    """Run a command. Its errors are printed on stderr, as JSON if asked for, and become exit codes."""
+    """Print any exception raised in the block on stderr, as text or JSON, and exit with the matching code."""
     try:
         yield
         sys.stdout.flush()  # raises here if the pipe is closed
@@ -96,7 +96,7 @@ def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
         if as_json:
             say(to_json(told))
         else:
-            # the output of the user's modules, which a CodegenError may hold, has several lines
+            # a CodegenError may include multi-line output from the user's modules
             (say_text if _is_of_generator(error) else say)(f"error: {_in_words(error, told)}")
             if told.get("remote_traceback"):
                 say_text(f"\nremote traceback:\n{textwrap.indent(told['remote_traceback'].rstrip(), '  ')}")
@@ -104,7 +104,7 @@ def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
 
 
 def suggestion(name: str, known: Iterable[str]) -> str:
-    """Suggest a known name that is similar: ``; did you mean shop.Users?``. Empty if there is none."""
+    """Return a hint such as ``; did you mean shop.Users?``, or an empty string if no known name is similar."""
     import difflib
 
     names = [*known]
@@ -114,36 +114,33 @@ def suggestion(name: str, known: Iterable[str]) -> str:
 
 
 def say(*lines: str) -> None:
-    """Print lines on stderr. Control characters, line breaks included, are shown instead of sent to the terminal."""
+    """Print lines on stderr, escaping control characters and line breaks."""
     say_text("\n".join(map(as_line, lines)))
 
 
 def say_text(text: str) -> None:
-    """Print text on stderr that may have several lines. Does nothing if stderr is closed."""
+    """Print multi-line text on stderr. Does nothing if stderr is closed."""
     with contextlib.suppress(OSError):
         print(as_text(text), file=sys.stderr, flush=True)
 
 
 def put(*lines: str) -> None:
-    """Print lines of the result on stdout.
-
-    Control characters, line breaks included, are shown instead of sent to the terminal.
-    """
+    """Print result lines on stdout, escaping control characters and line breaks."""
     put_text("\n".join(map(as_line, lines)))
 
 
 def put_text(text: str) -> None:
-    """Print text on stdout that may have several lines."""
+    """Print multi-line text on stdout."""
     _write(as_text(text))
 
 
 def put_content(text: str) -> None:
-    """Print text that is the result itself: unchanged to a file or pipe, made safe for a terminal."""
+    """Print a text result. It is sanitized for a terminal, but written unchanged to a file or pipe."""
     _write(as_text(text) if sys.stdout.isatty() else text)
 
 
 def put_rendered(text: str) -> None:
-    """Print what `table_lines` returned, or other lines that are safe already. The colours of a table are kept."""
+    """Print text that is already sanitized, such as the output of `table_lines`, preserving its colors."""
     _write(text)
 
 
@@ -153,7 +150,7 @@ def _write(text: str) -> None:
 
 
 def to_json(value: Any, *, indent: Literal[2] | None = None) -> str:
-    """Encode a value as JSON. Types that JSON lacks are written in the way that `rpcfw._cli.values` reads them."""
+    """Encode a value as JSON. Non-JSON types use the notation that `rpcfw._cli.values` parses."""
     import orjson  # imported here, so that --help does not load it
 
     value = jsonable(value)
@@ -183,7 +180,7 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
-    """Build the table that `put_table` prints, for other ways to show it."""
+    """Build the Rich table that `put_table` prints."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -198,7 +195,7 @@ def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
 
 
 def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
-    """The exit code for an error, and the error as plain data."""
+    """Return the exit code for an error, and the error as JSON-compatible data."""
     if isinstance(error, RpcError):
         told: dict[str, Any] = {
             "error": error.code.name,
@@ -219,7 +216,7 @@ def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
 
 
 def _is_of_generator(error: Exception) -> bool:
-    """Whether it is a CodegenError. That class is not imported here, as only some commands run the generator."""
+    """Return whether an error is a CodegenError, without importing the code generator."""
     return isinstance(error, getattr(sys.modules.get("rpcfw_codegen.errors"), "CodegenError", ()))
 
 
@@ -238,8 +235,8 @@ def _in_words(error: Exception, told: Mapping[str, Any]) -> str:
     if "arguments" in told:
         return ": ".join([told["error"], *map(str, told["arguments"])])
     if isinstance(error, CommandError | InterfaceError) or _is_of_generator(error):
-        return told["message"]  # type: ignore[no-any-return]  # a str, as _told has it
+        return told["message"]  # type: ignore[no-any-return]  # _told always stores a str here
     if isinstance(error, OSError):
         name = f": {error.filename}" if error.filename else ""
         return f"{told['message']}{name}"
-    return f"{type(error).__name__}: {error} (--debug shows where)"
+    return f"{type(error).__name__}: {error} (use --debug for the traceback)"

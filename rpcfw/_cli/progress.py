@@ -1,4 +1,4 @@
-"""A progress line on stderr: updated in place in a terminal, printed again at intervals elsewhere."""
+"""A progress line on stderr. It is updated in place in a terminal, and printed periodically otherwise."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from rpcfw._cli.output import say
 from rpcfw._core.text.printable import as_line
 
 LOG_S = 10.0
-"""Interval between lines if stderr is a file, which keeps all of them."""
+"""Interval between progress lines if stderr is not a terminal."""
 
 
 class ProgressLine:
     """Shows the progress of a command.
 
     Args:
-        every_s: the shortest interval between updates in a terminal.
-        began_s: start of the first interval; by default now.
-        clock: returns monotonic seconds.
+        every_s: Minimum interval between updates in a terminal.
+        began_s: Start of the first interval. Defaults to now.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class ProgressLine:
         self._shown = 0
 
     def due(self) -> bool:
-        """Whether a new line is due. If so, the next interval starts."""
+        """Return whether an update is due, and if so start the next interval."""
         now_s = self._clock()
         if now_s - self._told_s < self.every_s:
             return False
@@ -49,7 +49,7 @@ class ProgressLine:
             say(line)
 
     def clear(self) -> None:
-        """Remove the line, before other output."""
+        """Erase the progress line. Call this before printing other output."""
         if self._shown:
             print(f"\r{'':<{self._shown}}\r", end="", file=sys.stderr, flush=True)
             self._shown = 0

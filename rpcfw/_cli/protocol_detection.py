@@ -1,6 +1,6 @@
-"""Recognising the protocol of a server that is not rpcfw, so that a wrong port is reported at once and by name.
+"""Detects servers that speak another protocol, so that a wrong port produces a quick and specific error.
 
-Each protocol is tried on a connection of its own, and recognised by the first bytes of the answer.
+Each probe uses its own connection and identifies the protocol from the first bytes of the response.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any
 from rpcfw._core.endpoint import Endpoint
 
 PATIENCE_S = 0.3
-"""How long to wait for an answer. Servers of other protocols answer at once."""
+"""How long to wait for a response. Servers of other protocols respond immediately."""
 _MAX_BYTES = 2048
-_HTTP = b"GET / HTTP/1.0\r\n\r\n"  # no Host header: Redis takes one for an attack
+_HTTP = b"GET / HTTP/1.0\r\n\r\n"  # no Host header, which Redis treats as an attack
 _POSTGRES = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"
 """SSLRequest. Every version of PostgreSQL answers it with one letter ("Message Formats" in its manual)."""
 _RPCFW = b"does not speak rpcfw"
-"""Part of what an rpcfw server answers to HTTP."""
+"""Part of an rpcfw server's response to an HTTP request."""
 _TLS_ALERT = b"\x15\x03"
 _BEGINNINGS = (
     (b"SSH-", "SSH"),
@@ -39,7 +39,7 @@ _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
 
 
 async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
-    """`detect_protocol` beside an attempt to connect. Empty as soon as that succeeds: the server was only slow."""
+    """Run `detect_protocol` alongside a connection attempt. Return an empty string as soon as the attempt succeeds."""
     detecting = asyncio.ensure_future(detect_protocol(endpoint))
     try:
         await asyncio.wait([connecting, detecting], return_when=asyncio.FIRST_COMPLETED)
@@ -50,7 +50,7 @@ async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) ->
 
 
 async def detect_protocol(endpoint: Endpoint) -> str:
-    """Say which protocol the server at this address speaks, and how to fix the address. Empty if that is unknown."""
+    """Return a message that names the server's protocol and suggests a fix, or an empty string if it is unknown."""
     if endpoint.scheme not in ("tcp", "tls", "unix"):
         return ""
     asking = [
@@ -64,7 +64,7 @@ async def detect_protocol(endpoint: Endpoint) -> str:
             return f"it is an rpcfw server without TLS: write tcp{endpoint.address[3:]}" if has_tls else ""
         if plainly and not plainly.startswith(b"HTTP/") and _protocol(plainly) in _KNOWN:
             return _told(_protocol(plainly))
-        # a server of HTTPS may answer plain HTTP as well
+        # an HTTPS server may also answer plain HTTP
         secretly, postgres = await asyncio.gather(*asking[1:])
         if secretly is not None and _RPCFW in secretly:
             return "" if has_tls else f"it is an rpcfw server with TLS: write tls{endpoint.address[3:]}"
@@ -73,7 +73,7 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         if secretly:
             return _told(f"{_protocol(secretly)} over TLS")
         if secretly is not None or (plainly or b"").startswith(_TLS_ALERT):
-            # TLS and nothing inside: an rpcfw server is like that if it is slow, or asks for a certificate.
+            # TLS without a response. An rpcfw server behaves like this if it is slow or requires a client certificate.
             if endpoint.scheme == "tcp":
                 return f"it speaks TLS: if it is an rpcfw server, write tls{endpoint.address[3:]}"
             return "" if has_tls else _told("TLS")
@@ -85,11 +85,11 @@ async def detect_protocol(endpoint: Endpoint) -> str:
 
 
 def _told(protocol: str) -> str:
-    return f"it speaks {protocol}, not rpcfw; give the address that `rpcfw run` printed"
+    return f"it speaks {protocol}, not rpcfw; use the address that `rpcfw run` printed"
 
 
 def _protocol(said: bytes) -> str:
-    """The protocol of a server whose answer begins like this; empty if it sent nothing."""
+    """Identify a protocol from the start of a response. Returns an empty string for an empty response."""
     if not said:
         return ""
     if said.startswith(b"HTTP/"):
@@ -106,8 +106,8 @@ def _protocol(said: bytes) -> str:
 
 
 async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> bytes | None:
-    """The first bytes that a server sends back; None if it does not accept this kind of connection."""
-    # the certificate does not matter: nothing but the protocol is of interest
+    """Send a probe and return the start of the response, or None if this kind of connection is not accepted."""
+    # skip certificate verification, because this only identifies the protocol
     context = ssl._create_unverified_context() if tls else None
     host = endpoint.host if tls else None
     connected = False
@@ -125,10 +125,10 @@ async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> byt
                 writer.write(words)
                 return await reader.read(_MAX_BYTES)
             finally:
-                # An orderly end of TLS may read an alert, which OpenSSL then reports for the next connection it serves.
+                # A clean TLS shutdown may read an alert, which OpenSSL would then report on an unrelated connection.
                 writer.transport.abort()
     except ssl.SSLError as error:
-        # An alert comes from TLS too: the server wants a certificate, or another version of TLS.
+        # An alert also indicates TLS: the server requires a certificate or another TLS version.
         return (
             b"" if "ALERT" in (error.reason or "") and "WRONG_VERSION" not in (error.reason or "") else None
         )

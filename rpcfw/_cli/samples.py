@@ -1,4 +1,4 @@
-"""Example arguments for a method: values that fit the declared types, written for a shell."""
+"""Generates example arguments that match a method's types, quoted for the shell."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _SAMPLES: Mapping[str, Any] = {
 _MAX_DEPTH = 8
 _MAX_PARTS = 100
 _MAX_CHARS = 100
-"""Longest text to make up. A server's schema may demand any length."""
+"""Maximum length of an example string, since a server's schema can require any length."""
 
 
 def sample_arguments(method: Schema, definitions: Mapping[str, Schema]) -> list[str]:
-    """Write ``key=value`` for each required argument. ``...`` stands where no value can be made up."""
+    """Return ``key=value`` for each required argument, using ``...`` if no example can be generated."""
     needed = [p for p in method["parameters"] if p["required"] and not p.get("stream")]
     return [f"{shlex.quote(p['name'])}={_typed(_Sampler(definitions).of(p['type']))}" for p in needed]
 
@@ -53,14 +53,14 @@ def _typed(value: Any) -> str:
 
 
 class _Sampler:
-    """Makes up one value. The size is limited, as the schema comes from a server and may be nested without end."""
+    """Generates one example value. Its size is limited, because the schema is untrusted and may be recursive."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
         self._left = _MAX_PARTS
 
     def of(self, schema: Schema, depth: int = 0) -> Any:
-        """Make up a value of a type; ``...`` if that is not possible."""
+        """Return an example value for a type, or ``...`` if none can be generated."""
         self._left -= 1
         kind, rules = schema["kind"], schema.get("constraints", {})
         if depth > _MAX_DEPTH or self._left < 0 or "pattern" in rules:
@@ -98,7 +98,7 @@ class _Sampler:
 
 
 def _within(value: float, rules: Mapping[str, Any], step: float) -> float:
-    """The value, or the nearest one that the constraints allow."""
+    """Clamp a value to the range that the constraints allow."""
     least = max(rules.get("ge", -math.inf), rules.get("gt", -math.inf) + step)
     most = min(rules.get("le", math.inf), rules.get("lt", math.inf) - step)
     return float(min(max(value, least), most))

@@ -1,6 +1,6 @@
-"""`rpcfw new`: writes a small project that runs as it is.
+"""`rpcfw new`: creates a small runnable project.
 
-The files are made from the templates below, in which ``$Service`` stands for the name of the class.
+The files come from the templates below, where ``$Service`` is the name of the service class.
 """
 
 from __future__ import annotations
@@ -14,16 +14,17 @@ from rpcfw._cli.output import CommandError, Exit, put, say
 
 
 def new(name: str, parent: Path) -> None:
-    """Write the project's folder. Raises CommandError if the name cannot be used or the folder is not empty."""
+    """Create the project directory. Raises CommandError if the name is invalid or the directory is not empty."""
     words = re.findall(r"[A-Za-z0-9]+", name)
     service = "".join(word[:1].upper() + word[1:] for word in words)
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_-]*", name) or keyword.iskeyword(service):
         raise CommandError(
-            f"{name!r} cannot name a project; use letters, digits, - and _, a letter first", Exit.USAGE
+            f"{name!r} is not a valid project name; start with a letter and use only letters, digits, - and _",
+            Exit.USAGE,
         )
     folder = parent / name
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise CommandError(f"{folder} is there already; nothing was written. Choose another name", Exit.USAGE)
+        raise CommandError(f"{folder} already exists; nothing was written. Choose another name", Exit.USAGE)
     for path, template in _FILES.items():
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         text = string.Template(template).substitute(Service=service, name=name)
@@ -34,7 +35,7 @@ def new(name: str, parent: Path) -> None:
 
 
 _CONTRACT = '''\
-"""The interface: what the server implements and the client calls. Share this file between the two."""
+"""The service interface. The server and its clients both import this module."""
 
 from __future__ import annotations
 
@@ -47,14 +48,14 @@ import rpcfw
 
 @dataclasses.dataclass
 class Greeting:
-    """A message. Fields with a default may be added later without breaking anyone."""
+    """A message type. You can add fields with defaults later without breaking existing clients."""
 
     text: str
     language: str = "en"
 
 
 class UnknownLanguage(rpcfw.ServiceError):
-    """A declared error: it arrives at the caller as itself."""
+    """A declared error. The client raises it as the same exception type."""
 
     language: str
     known: list[str]
@@ -71,7 +72,7 @@ class $Service(Protocol):
         ...
 
     def hello_all(self, names: AsyncIterator[str]) -> AsyncIterator[Greeting]:
-        """Greet everybody, as their names come."""
+        """Greet each name in the stream as it arrives."""
         ...
 '''
 
@@ -99,7 +100,7 @@ class ${Service}Server($Service):
 '''
 
 _CLIENT = '''\
-"""A client. Run it while the server runs: python client.py"""
+"""An example client. Start the server, then run: python client.py"""
 
 from __future__ import annotations
 
@@ -124,7 +125,7 @@ async def main() -> None:
         try:
             await service.hello("Ada", language="tlh")
         except UnknownLanguage as error:
-            print(f"no {error.language}; there are {', '.join(error.known)}")
+            print(f"unknown language {error.language}; choose from {', '.join(error.known)}")
 
 
 if __name__ == "__main__":
@@ -166,28 +167,28 @@ def test_an_unknown_language_arrives_as_the_declared_error() -> None:
 _README = """\
 # $name
 
-A service and its client, made by `rpcfw new`.
+A service and its client, created by `rpcfw new`.
 
-| file | what it is |
+| File | Contents |
 |---|---|
 | `contract.py` | the interface: a typed Python class |
 | `server.py` | its implementation |
 | `client.py` | a client, typed by the interface |
 | `tests/` | tests with a real server in the same process |
 
-Serve it, by one process or by four:
+Start the server, with one process or with four workers:
 
     rpcfw run server.py
     rpcfw run server.py --workers 4
 
-From another shell, with the client, and without any:
+In another shell, call it with the example client or from the command line:
 
     python client.py
     rpcfw describe $Service
     rpcfw call $Service.hello name=Ada language=fr
     printf '"Ada"\\n"Grace"\\n' | rpcfw call $Service.hello_all
 
-Test it, generate stubs, and later tell what a change would break:
+Run the tests, generate stubs, and check later versions for breaking changes:
 
     pip install pytest
     python -m pytest

@@ -1,6 +1,4 @@
-"""`rpcfw sim run`: plays a scenario with many seeds and prints a summary, or replays one seed and shows its
-timeline.
-"""
+"""`rpcfw sim run`: runs a scenario with many seeds and prints a summary, or replays one seed with its timeline."""
 
 from __future__ import annotations
 
@@ -18,16 +16,16 @@ from rpcfw.testing.seeds import LIMIT_S, Sweep
 from rpcfw.testing.timeline import FAILURE_LINES, as_html, as_text
 
 LISTED = 50
-"""Number of failing seeds to print. JSON has all of them."""
+"""Maximum number of failing seeds to print. JSON output includes all of them."""
 _TELL_EVERY_S = 0.1
 
 
 def play_many(
     target: str, seeds: range, *, jobs: int | None, as_json: bool, limit_s: float | None = None
 ) -> None:
-    """Play seeds in several processes and print a summary. Exits with `Exit.FAILED` if one fails.
+    """Run seeds in several processes and print a summary. Exits with `Exit.FAILED` if any seed fails.
 
-    A seed that takes longer than `limit_s` of real time counts as failed.
+    A seed fails if it takes longer than `limit_s` of real time.
     """
     began_s = time.monotonic()
     sweep = Sweep(
@@ -69,7 +67,7 @@ def play_many(
 
 
 def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: bool) -> None:
-    """Play one seed in this process and show what happened. Exits with `Exit.FAILED` if it fails."""
+    """Run one seed in this process and print the result. Exits with `Exit.FAILED` if it fails."""
     try:
         scenario = find(target)
     except ScenarioError as error:
@@ -143,5 +141,5 @@ class _Progress:
             self._line.show(f"{seeds}, violations {self._failed:,}, {_duration(left_s)} left")
 
     def clear(self) -> None:
-        """Remove the progress line, before other output."""
+        """Erase the progress line. Call this before printing other output."""
         self._line.clear()

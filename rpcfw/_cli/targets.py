@@ -1,4 +1,4 @@
-"""The servers that a command talks to: one at an endpoint, or those in a registry."""
+"""Connects commands to a single server or to the servers in a registry."""
 
 from __future__ import annotations
 
@@ -30,32 +30,32 @@ from rpcfw.transport import TlsConfig, TlsTransport, Transport, default_transpor
 from rpcfw.transport.certificates import FollowingContext
 
 OWN = {HEALTH: Health, REFLECTION: Reflection}
-"""Services that every server has. They are not listed anywhere."""
+"""The built-in services that every server has. They are omitted from listings."""
 _ASKED = 8
-"""Number of servers to try when a service is to be described."""
+"""Maximum number of servers to try when fetching a service's schema."""
 _AT_A_TIME = 16
 _SILENT_S = 0.25
-"""Seconds until a server that has not answered is checked for another protocol.
+"""Seconds to wait before checking whether an unresponsive server speaks another protocol.
 
-A distant server has answered by then.
+This is long enough for a distant server to respond.
 """
 _NOBODY_THERE = (ConnectionRefusedError, FileNotFoundError, PermissionError, TimeoutError, socket.gaierror)
-"""Connection errors after which there is no server to check."""
+"""Connection errors which mean that no server is reachable, so protocol detection is skipped."""
 
 
 class TargetServers:
-    """Servers and their services. Use it as ``async with``.
+    """An async context manager for querying the target server or registry.
 
     Args:
-        access: the URL of a server or a registry, with credentials.
-        timeout_s: of unary calls, and of requests to a registry.
-        tells: print a line on stderr if the server does not answer at first.
+        access: The URL and credentials.
+        timeout_s: Timeout for unary calls and registry requests.
+        tells: Print a notice on stderr if the server is slow to respond.
 
     Attributes:
-        client: makes the calls. It retries only if there are several servers.
+        client: The client for making calls. It retries only if there are several servers.
 
     Raises:
-        CommandError: the URL cannot be used.
+        CommandError: If the URL is invalid.
     """
 
     def __init__(
@@ -106,7 +106,8 @@ class TargetServers:
         except RpcError as error:
             if error.code is Code.UNAUTHENTICATED:
                 error.message += (
-                    "; public methods need a login here too, as the command asks for the schema first"
+                    "; credentials are needed even for public methods, "
+                    "because the command fetches the schema first"
                 )
             raise
         service, slash, method = name.partition("/")
@@ -125,9 +126,9 @@ class TargetServers:
         raise CommandError(f"there is no service {parts[0] or name!r} {place}{hint}", Exit.REFUSED)
 
     async def infos(self) -> list[ServiceInfo]:
-        """Describe all services.
+        """Return a description of every service.
 
-        In a registry, one server of each service is asked. Without an answer, the methods are missing.
+        With a registry, one server is queried per service. If none responds, the service is listed without methods.
         """
         if self.registry is None:
             return await self._services_at(self.client)
@@ -138,13 +139,13 @@ class TargetServers:
                 async with slots, self._servers(name) as client:
                     found = await self._services_at(client)
             except RpcError as error:
-                return ServiceInfo(name, "", [], f"no server of it can be asked: {error.message}")
+                return ServiceInfo(name, "", [], f"none of its servers could be queried: {error.message}")
             return next((one for one in found if one.name == name), ServiceInfo(name, "", []))
 
         return await asyncio.gather(*(info(name) for name in sorted(await self._names([REFLECTION]))))
 
     async def schema(self, service: str) -> Schema:
-        """The schema of a service. Raises RpcError."""
+        """Return a service's schema. Raises RpcError if it cannot be fetched."""
         if self.registry is None:
             own = OWN.get(service)
             return (
@@ -154,7 +155,7 @@ class TargetServers:
             return await self._schema_at(client, service)
 
     async def _names(self, candidates: Sequence[str]) -> dict[str, list[str]]:
-        """The names of the services, with their methods if those are known."""
+        """Return the service names, with their methods if known."""
         if self.registry is None:
             return {service.name: service.methods for service in await self._services_at(self.client)}
         try:
@@ -165,8 +166,8 @@ class TargetServers:
         except RpcError as error:
             if error.code is not Code.UNIMPLEMENTED:
                 raise
-        # This registry does not list names, as DNS. But a server that it has under one of these names lists its
-        # services.
+        # Some registries, such as DNS, cannot list services. Resolve a candidate name instead, and ask that server for
+        # its services.
         for candidate in candidates:
             with contextlib.suppress(_NobodyError):
                 async with self._servers(candidate) as client:
@@ -174,16 +175,16 @@ class TargetServers:
         raise _NobodyError(f"{self.where} has no server of {' or '.join(candidates)}")
 
     async def _greet(self, channel: Channel) -> None:
-        """Connect, and report soon if another protocol answers.
+        """Connect, and fail early if the server speaks another protocol.
 
-        For a server that is only slow, the calls themselves wait.
+        If the server is only slow, this returns and the calls wait for the connection.
         """
         connecting = asyncio.ensure_future(channel.connected())
         try:
             await asyncio.wait([connecting], timeout=_SILENT_S)
             problem = connecting.exception() if connecting.done() else None
             if isinstance(problem, RpcError) and isinstance(problem.__cause__, _NOBODY_THERE):
-                problem.message += "" if self._is_named else "; name a server with -e URL"
+                problem.message += "" if self._is_named else "; specify a server with -e URL"
             elif problem is not None or not connecting.done():
                 if told := await other_protocol(channel.endpoint, connecting):
                     message = f"no connection to {channel.endpoint.address}: {told}"
@@ -193,7 +194,8 @@ class TargetServers:
                 connecting.result()
             elif self._tells:
                 say(
-                    f"{channel.endpoint.address} does not answer yet: it is busy, far away, or no rpcfw server; waiting"
+                    f"{channel.endpoint.address} has not answered yet: "
+                    "it may be busy, slow to reach, or not an rpcfw server; waiting"
                 )
         finally:
             connecting.cancel()
@@ -206,7 +208,7 @@ class TargetServers:
 
     @contextlib.asynccontextmanager
     async def _servers(self, service: str) -> AsyncIterator[rpcfw.Client]:
-        """A client for the servers of one service, to ask for its description."""
+        """Open a client to the servers of one service, for fetching its description."""
         assert self.registry is not None
         found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
         endpoints = sorted((registration.endpoint for registration in found), key=str)[:_ASKED]
@@ -236,11 +238,10 @@ class _NobodyError(RpcError):
 def transports_of(
     ca: Path | None, cert: Path | None, key: Path | None, url: str
 ) -> dict[str, Transport] | None:
-    """Transports that use these TLS files for all addresses; None if no file is given.
+    """Return transports that use the given TLS files, or None if no file is given.
 
-    If `url` is that of a server, files that are not given come from there.
-
-    Raises CommandError if the files do not belong together, or one cannot be used.
+    If `url` is a ``tls://`` endpoint, missing files are taken from it. Raises CommandError if a file is invalid or the
+    files do not match.
     """
     if ca is None and cert is None and key is None:
         return None
@@ -251,13 +252,13 @@ def transports_of(
             if cert is None:
                 cert, key = said.certificate, key or said.key
         config = TlsConfig(certificate=cert, key=key, ca=ca)
-        FollowingContext(config, "client")  # reports a mistake here instead of at each server
+        FollowingContext(config, "client")  # report invalid files once instead of for each server
     except OSError as error:
         raise CommandError(error.strerror or str(error), Exit.USAGE) from None
     except ValueError as error:
         if key is None or cert is not None:
             raise CommandError(str(error), Exit.USAGE) from error
-        raise CommandError("--key is the key of a certificate: give --cert as well", Exit.USAGE) from error
+        raise CommandError("--key requires --cert", Exit.USAGE) from error
     return {**default_transports(), "tls": TlsTransport(config)}
 
 
@@ -288,9 +289,9 @@ def opened(url: str) -> Registry:
 async def first_snapshot(
     registry: Registry, service: str, timeout_s: float | None, where: str
 ) -> frozenset[Registration]:
-    """The servers that a registry lists for a service now.
+    """Return the current registrations of a service.
 
-    Raises RpcError UNAVAILABLE if it does not answer in time.
+    Raises RpcError with UNAVAILABLE if the registry does not respond in time.
     """
     watch: Any = registry.watch(service)
     async with contextlib.aclosing(watch) as snapshots:
@@ -304,7 +305,7 @@ async def first_snapshot(
 
 def _silent(registry: Registry, where: str) -> RpcError:
     why = registry.problem or "it does not answer"
-    return RpcError(Code.UNAVAILABLE, f"nothing can be learnt from {where}: {why}", executed=False)
+    return RpcError(Code.UNAVAILABLE, f"cannot query {where}: {why}", executed=False)
 
 
 def _candidates(name: str) -> list[str]:

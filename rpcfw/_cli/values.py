@@ -1,8 +1,8 @@
-"""Converting values between text and the declared types of a schema, and replies to JSON.
+"""Parses command line values according to a schema, and converts replies to JSON.
 
-``key=value`` is read by the type of the parameter: numbers, true and false, text without quotes, JSON for lists and
-messages, durations in seconds or ISO 8601. Bytes are UTF-8 text or ``base64:...``. On the command line, ``@FILE``
-stands for bytes or JSON in a file. Replies show bytes as ``base64:...``.
+``key=value`` is parsed by the parameter's type: numbers, true and false, unquoted strings, JSON for lists and messages,
+and seconds or ISO 8601 for durations. Bytes are UTF-8 text or ``base64:...``. ``@FILE`` reads bytes or JSON from a
+file. Bytes in replies are printed as ``base64:...``.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _SECONDS = re.compile(r"-?\d+(\.\d+)?")
 _ANY: Schema = {"kind": "any"}
 _WITH_PARTS = ("array", "set", "tuple", "map", "ref")
 _AS_IN_SCHEMA = ("str", "enum", "decimal", "uuid", "date", "time", "datetime")
-"""The kinds whose defaults a schema shows as the same text that is sent."""
+"""The kinds whose default values have the same form in a schema as on the wire."""
 
 
 class ValueProblem(ValueError):
-    """A value does not fit its declared type. The message names its path, and says how to write it."""
+    """A value does not match its declared type. The message gives its path and the expected format."""
 
 
 class _Literal(float):
@@ -50,19 +50,19 @@ def parse_json(text: str) -> Any:
 
 
 class ValueReader:
-    """Reads values for the types of one service.
+    """Parses values according to the types of one service.
 
     Args:
-        definitions: of the service's schema.
+        definitions: The type definitions from the service's schema.
     """
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
 
     def from_text(self, text: str, schema: Schema, path: str) -> Any:
-        """Read the value in ``path=text`` from a command line, where ``@FILE`` stands for its content.
+        """Parse the value of a ``path=text`` argument, reading ``@FILE`` values from disk.
 
-        Raises ValueProblem.
+        Raises ValueProblem if the value is invalid.
         """
         kind = schema["kind"]
         if text.startswith("@") and _has_parts(schema):
@@ -87,10 +87,10 @@ class ValueReader:
         return self.from_json(text, schema, path)
 
     def from_json(self, value: Any, schema: Schema, path: str) -> Any:
-        """Convert a parsed JSON value to the form that is sent. Most mistakes are left for the server to report.
+        """Convert a parsed JSON value to its wire form. Most validation is left to the server.
 
-        Raises ValueProblem for those that the server would ignore or could not explain: unknown fields and invalid
-        base64.
+        Raises ValueProblem for errors that the server would ignore or could not explain, such as unknown fields and
+        invalid base64.
         """
         kind = schema["kind"]
         if kind == "bytes" and isinstance(value, str):
@@ -119,9 +119,7 @@ class ValueReader:
         for text, item in value.items():
             key = text if keys["kind"] == "any" else self.from_text(text, keys, f"a key of {path}")
             if key in read:
-                raise ValueProblem(
-                    f"{path}: the key {text!r} is {key!r} for the second time; keep one of them"
-                )
+                raise ValueProblem(f"{path}: the key {text!r} duplicates the key {key!r}; keep one of them")
             read[key] = self.from_json(item, schema["values"], f"{path}.{text}")
         return read
 
@@ -169,7 +167,7 @@ class ValueReader:
                 values.append(self.from_json(field["default"], field["type"], f"{path}.{name}"))
             else:
                 raise ValueProblem(
-                    f"{path}: give {name!r} too; {definition['name']} is sent by position, and only the server "
+                    f"{path}: {name!r} is required here; {definition['name']} is sent by position, and only the server "
                     "knows the default of that field"
                 )
         return values
@@ -189,7 +187,7 @@ class ValueReader:
         return self.from_text(text, textual, path)
 
     def _member(self, value: Any, union: Schema) -> Schema | None:
-        """The only member of a union that a JSON value can belong to; None if there is none."""
+        """Return the union member that matches a JSON value, or None."""
         members = [member for member in union["members"] if self._takes(member, value)]
         if _is_number(value) and (not members or _is_rounded(value)):
             members = [member for member in union["members"] if member["kind"] == "decimal"] or members
@@ -197,7 +195,7 @@ class ValueReader:
             members = [m for m in members if self._is_selected(m, value, union["discriminator"])]
         if isinstance(
             value, dict
-        ):  # an object is meant for an array-like class only if nothing else takes it
+        ):  # match an object to an array-like class only if no other member accepts it
             members.sort(
                 key=lambda m: m["kind"] == "ref" and self._definitions[m["name"]]["layout"] == "array"
             )
@@ -353,7 +351,7 @@ def _untyped(value: Any, path: str) -> Any:
 
 
 def _is_exact(default: Any, schema: Schema) -> bool:
-    """Return whether a default can be sent as the schema has it. A schema shows bytes and durations in another form."""
+    """Return whether a schema default can be sent unchanged. Schemas store bytes and durations in another form."""
     kind = schema["kind"]
     if not isinstance(default, str | list | dict) or default in ([], {}):
         return True
@@ -374,7 +372,7 @@ def _json_or_text(text: str, path: str) -> Any:
 
 
 def _has_parts(schema: Schema) -> bool:
-    """Whether values of a type can only be written as JSON."""
+    """Return whether values of a type can only be written as JSON."""
     if schema["kind"] == "union":
         members = [member for member in schema["members"] if member["kind"] != "null"]
         return all(map(_has_parts, members))
@@ -386,7 +384,7 @@ def content_of(text: str, path: str) -> bytes:
     try:
         return Path(text[1:]).expanduser().read_bytes()
     except OSError as error:
-        raise ValueProblem(f"{path}={text}: {error.strerror}; name a file after the @") from None
+        raise ValueProblem(f"{path}={text}: {error.strerror}; @ must be followed by a file path") from None
 
 
 def _is_number(value: Any) -> bool:

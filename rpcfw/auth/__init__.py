@@ -1,4 +1,4 @@
-"""Login: middleware that identifies callers, on both sides, and decorators that say who may call a method."""
+"""Authentication and authorization: server and client middleware, and decorators that restrict access to methods."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -44,5 +44,5 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name not in ("jwt", "cryptography"):
             raise
-        raise ImportError("JSON Web Tokens need PyJWT: pip install 'rpcfw[jwt]'", name="jwt") from error
+        raise ImportError("JSON Web Tokens need PyJWT: pip  install 'rpcfw[jwt]'", name="jwt") from error
     return JwtTokens

@@ -1,4 +1,4 @@
-"""BearerToken, the client's side of a login: sends a token with each call, and renews it in time."""
+"""Client middleware that sends a bearer token with each call and refreshes it before it expires."""
 
 from __future__ import annotations
 
@@ -28,17 +28,19 @@ from rpcfw.errors import Code, RpcError
 logger = get_logger("rpcfw.auth")
 
 _REFUSED_S: Final = 10.0
-"""The least time between two replacements of refused tokens."""
+"""Minimum interval between two attempts to replace a rejected token."""
 _UNARY = CallKind.UNARY
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Token:
-    """A token with its lifetime, for tokens that do not contain it. JSON Web Tokens do.
+    """A bearer token and its lifetime.
+
+    Return this from a token function if the token does not state its own expiry, as a JSON Web Token does.
 
     Attributes:
-        value: the token.
-        expires_in_s: seconds from now until it expires, like the `expires_in` of OAuth 2.
+        value: The token string.
+        expires_in_s: Seconds until the token expires, like `expires_in` in OAuth 2.
     """
 
     value: str = dataclasses.field(repr=False)
@@ -46,25 +48,31 @@ class Token:
 
 
 TokenSource = str | Path | Callable[[], str | Token | Awaitable[str | Token]]
-"""A token, a file that contains one, or a function that gets one."""
+"""A token, the path of a token file, or a function that fetches a token."""
 
 
 class BearerToken:
-    """Middleware of a client that logs in: it sends ``authorization: Bearer ...`` with each call.
+    """Client middleware that sends ``authorization: Bearer ...`` with each call.
 
-        rpcfw.connect(url, middleware=[BearerToken(fetch_token)])
+    If you pass a function, it is called before the first request and again `margin_s` seconds before the token expires.
+    Concurrent calls share one refresh, and keep using the old token while it is valid. If the function still fails
+    after several attempts, calls fail with UNAVAILABLE without being sent.
 
-    A function is called for the first call, and again `margin_s` before the token expires. Calls that are made
-    meanwhile share the new token, and use the old one as long as it is valid. If there is no token after several
-    attempts, calls fail with UNAVAILABLE and have not run. If a server refuses the token, the function is called again,
-    and unary calls are repeated with the new token. A call that has an ``authorization`` of its own keeps it.
+    If the server rejects the token, the function is called again and unary calls are retried with the new token. Calls
+    that already have ``authorization`` metadata are sent unchanged.
 
-    Anyone who can read the connection can use the token: send it over ``tls://``.
+    Anyone who can read the connection can reuse the token, so connect over ``tls://``.
 
     Args:
-        token: the token; a `Path` to a file that contains it, which is read again when it changes; or a function that
-            returns it, as text or as a `Token` with its lifetime. A plain ``def`` runs in a thread.
-        margin_s: how long before it expires a token is replaced, but never before half of its lifetime.
+        token: The token itself, a `Path` to a token file, or a function that returns a string or a `Token`. A file is
+            reloaded when it changes. A sync function runs in a thread.
+        margin_s: How many seconds before expiry to refresh the token. A token is always used for at least half of its
+            lifetime.
+
+    Example:
+        ```python
+        client = rpcfw.connect(url, middleware=[BearerToken(fetch_token)])
+        ```
     """
 
     def __init__(self, token: TokenSource, *, margin_s: float = 60.0) -> None:
@@ -81,17 +89,17 @@ class BearerToken:
         elif isinstance(token, str):
             self._use(token, math.inf, 0.0)
         elif callable(token):
-            self._source = Refreshed(token, self._take, "the token to log in with")
+            self._source = Refreshed(token, self._take, "the bearer token")
         else:
             raise TypeError(
-                f"token is a {type(token).__name__}: give text, the pathlib.Path of a file, or a function"
+                f"token is a {type(token).__name__}; expected a string, a pathlib.Path or a function"
             )
 
     def __repr__(self) -> str:
         return "<BearerToken>"
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Return a handler that adds the token to each call and passes it to `handler`."""
         if self._source is None and self._file is None:
 
             def send(call: Call) -> Awaitable[Any]:
@@ -126,7 +134,7 @@ class BearerToken:
         return call if _has_own(call) else call.with_metadata({"authorization": f"Bearer {self._value}"})
 
     async def _see_to_token(self, call: Call) -> None:
-        """Make sure that the token is valid. Raises RpcError."""
+        """Load or refresh the token if necessary. Raises RpcError if no token is available."""
         if self._file is not None:
             self._read(self._file)
             return
@@ -135,11 +143,11 @@ class BearerToken:
         if now >= self._ends_at:
             await self._source.wait(call)
         elif now >= self._renew_at:
-            self._renew_at = now + _REFUSED_S  # if that fails, the next attempt has to wait
+            self._renew_at = now + _REFUSED_S  # delay the next attempt in case this one fails
             self._source.begin()
 
     async def _replace(self, call: Call, refused: str) -> bool:
-        """Get another token than the refused one; whether there is one."""
+        """Try to replace a rejected token. Return whether a different token is now available."""
         now = asyncio.get_running_loop().time()
         if self._value == refused and now - self._replaced_at >= _REFUSED_S:
             self._replaced_at = now
@@ -149,11 +157,11 @@ class BearerToken:
             elif self._source is not None:
                 await self._source.wait(call)
         elif self._value == refused and self._source is not None and self._source.is_fetching:
-            await self._source.wait(call)  # another call that was refused fetches it
+            await self._source.wait(call)  # another rejected call is already fetching a token
         return self._value != refused
 
     def _stream_ended(self, sent: str, error: BaseException | None) -> None:
-        """If a stream has failed because the token was refused, let the next call get another one."""
+        """Make the next call fetch a new token if a stream failed because its token was rejected."""
         if not _is_refused(error):
             return
         now = asyncio.get_running_loop().time()
@@ -171,7 +179,7 @@ class BearerToken:
         try:
             self._use(file.read(), math.inf, 0.0)
         except ValueError as error:
-            message = f"no token to log in with: {error}"
+            message = f"no bearer token is available: {error}"
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False) from None
 
     def _take(self, given: Any) -> None:
@@ -185,7 +193,7 @@ class BearerToken:
     def _use(self, value: str, ends_at: float, now: float) -> None:
         value = value.removeprefix("\N{BYTE ORDER MARK}").strip()
         if not value or not value.isprintable():
-            raise ValueError("the token is not one line of text")
+            raise ValueError("the token must be a single, non-empty line of text")
         self._value = value
         self._sent = pack_metadata({"authorization": f"Bearer {self._value}"})
         self._ends_at = ends_at
@@ -199,10 +207,10 @@ def _has_own(call: Call) -> bool:
 
 
 def _token_in(data: bytes) -> str:
-    """The token in a file. Raises ValueError."""
+    """Parse the content of a token file. Raises ValueError if it is invalid."""
     token = secret_text_of(data).strip().removeprefix("Bearer ")
     if not token or not token.isascii() or not token.isprintable():
-        raise ValueError("it must have one line with the token, in ASCII characters")
+        raise ValueError("the file must contain the token as a single line of ASCII text")
     return token
 
 

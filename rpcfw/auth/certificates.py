@@ -1,4 +1,4 @@
-"""ClientCertificates: identifies services by their certificates for mutual TLS."""
+"""An authenticator that identifies callers by their mutual TLS certificates."""
 
 from __future__ import annotations
 
@@ -13,16 +13,20 @@ from rpcfw._core.principal import Principal
 
 
 class ClientCertificates:
-    """Identifies callers by their certificates, which the server's ``ca`` must have signed: see `TlsConfig`.
+    """An authenticator that identifies callers by their TLS client certificates.
 
-        ClientCertificates({"spiffe://shop/cart": ["reader"]})
-
-    The caller's name is the first of these in its certificate: a URI, such as a SPIFFE id; a DNS name; the common name
-    of the subject. ``claims`` has all of them, as ``uris``, ``dns``, ``common_name`` and ``subject``. When a call also
-    has a token, the token decides.
+    The server must require client certificates signed by its ``ca``; see `TlsConfig`. The caller's name is the
+    certificate's first URI (such as a SPIFFE ID), or else its first DNS name, or else the subject's common name.
+    `Principal.claims` contains all names under the keys ``uris``, ``dns``, ``common_name`` and ``subject``. If a call
+    also carries a token, the certificate is ignored.
 
     Args:
-        roles: by the names of callers. Others have no role.
+        roles: Maps caller names to their roles. Callers that are not listed have no roles.
+
+    Example:
+        ```python
+        login = Login(ClientCertificates({"spiffe://shop/cart": ["reader"]}))
+        ```
     """
 
     def __init__(self, roles: Mapping[str, Iterable[str]] | None = None) -> None:
@@ -30,11 +34,11 @@ class ClientCertificates:
         self._roles: dict[str, frozenset[str]] = {}
         for name, given in (roles or {}).items():
             if isinstance(given, str):
-                raise TypeError(f"roles[{name!r}]={given!r} is one text: write [{given!r}]")
+                raise TypeError(f"roles[{name!r}]={given!r} must be a list, not a string: use [{given!r}]")
             self._roles[name] = frozenset(given)
 
     def __call__(self, call: Call) -> Principal | None:
-        """The owner of the certificate of a call's connection."""
+        """Return the caller named in the client certificate, or None if there is none or the call has a token."""
         certificate = call.server_context.certificate if call.server_context is not None else None
         if not certificate or "authorization" in call.metadata:
             return None
@@ -42,7 +46,7 @@ class ClientCertificates:
         name = next(iter([*claims["uris"], *claims["dns"]]), claims["common_name"])
         if not name or (
             name == claims["common_name"] and "://" in name
-        ):  # a common name must not pass for a URI
+        ):  # do not let a common name impersonate a URI
             return None
         ends = certificate.get("notAfter")
         expires_at = math.inf if ends is None else float(ssl.cert_time_to_seconds(ends))
@@ -50,7 +54,7 @@ class ClientCertificates:
 
 
 def _names_in(certificate: Mapping[str, Any]) -> dict[str, Any]:
-    """The names in a certificate, which has the form of `ssl.SSLSocket.getpeercert`."""
+    """Extract the names from a certificate in the format of `ssl.SSLSocket.getpeercert`."""
     subject = {name: value for part in certificate.get("subject", ()) for name, value in part}
     alternatives = certificate.get("subjectAltName", ())
     return {

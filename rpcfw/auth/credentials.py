@@ -1,4 +1,4 @@
-"""The credentials in the metadata of a call: a bearer token, and the user it is made for. Nothing is checked here."""
+"""Parses the bearer token and the delegated user from call metadata, without verifying them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import Code, RpcError
 
 _MAX_CACHED: Final = 4096
-"""Longer metadata and tokens are read anew for each call, since strangers can send any number of them."""
+"""Metadata and tokens longer than this are not cached, because unauthenticated clients can send any number of them."""
 _SALT: Final = secrets.token_bytes(32)
 
 
@@ -31,20 +31,25 @@ _NONE: Final = Credentials()
 
 
 def refused(why: str) -> RpcError:
-    """What an authenticator raises for wrong credentials: UNAUTHENTICATED, and no handler has run.
+    """Create the UNAUTHENTICATED error that an authenticator raises for invalid credentials.
 
-    The text goes to strangers: say neither a token nor what it would take.
+    Args:
+        why: The error message. It is sent to unauthenticated callers, so it must not reveal a token or describe valid
+            credentials.
+
+    Returns:
+        An `RpcError` with ``executed=False``.
     """
     return RpcError(Code.UNAUTHENTICATED, why, executed=False)
 
 
 def bearer_token(call: Call) -> str | None:
-    """The token that a call has as ``authorization: Bearer ...``, None without one."""
+    """Return the token from the call's ``authorization: Bearer ...`` metadata, or None if there is none."""
     return credentials_of(call).token
 
 
 def credentials_of(call: Call) -> Credentials:
-    """The credentials in the metadata of a call, which are the same for most calls of a client."""
+    """Return the credentials in a call's metadata. The result is cached, since clients send them repeatedly."""
     data = call.metadata_bytes
     if not data:
         return _NONE
@@ -67,12 +72,12 @@ def is_date(value: Any) -> TypeGuard[float]:
 
 
 def token_hash(token: str) -> bytes:
-    """A token's SHA-256, hashed again with a key of this process: how long it takes to find it tells nothing."""
+    """Return the token's SHA-256 digest, rehashed with a per-process key to prevent timing attacks on lookups."""
     return _hash(token) if len(token) <= _MAX_CACHED else _hash.__wrapped__(token)
 
 
 def keyed(digest: bytes) -> bytes:
-    """The same for a token of which only the SHA-256 is known."""
+    """Hash a SHA-256 digest with the per-process key."""
     return hashlib.blake2b(digest, key=_SALT).digest()
 
 

@@ -1,4 +1,4 @@
-"""FollowedFile: a small file of secrets or keys that may change while a program runs."""
+"""Reloads small token and key files when they change."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ logger = get_logger("rpcfw.auth")
 
 T = TypeVar("T")
 _LOOK_S = 1.0
-"""The least time between two checks whether a file has changed."""
+"""Minimum interval between checks for changes."""
 
 
 class FollowedFile(Generic[T]):
-    """Reads a file, and reads it again when it has changed.
+    """A file that is parsed again whenever it changes.
 
     Args:
-        path: of the file.
-        parse: converts its bytes to a value. It raises ValueError with a text that does not quote the file.
+        path: The path of the file.
+        parse: Converts the file's bytes to a value. If it raises ValueError, the message must not quote the content.
     """
 
     def __init__(self, path: Path, parse: Callable[[bytes], T]) -> None:
@@ -32,7 +32,7 @@ class FollowedFile(Generic[T]):
         self._looked_at = -1.0
 
     def read(self) -> T:
-        """The present value. Raises ValueError that names the file."""
+        """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
         self._stamp = self._stamped()
         try:
             return self._parse(self.path.read_bytes())
@@ -42,7 +42,7 @@ class FollowedFile(Generic[T]):
             raise ValueError(f"cannot use {self.path}: {error}") from None
 
     def changed(self) -> T | None:
-        """The value if it has changed, else None. If the new file cannot be used, that is logged once."""
+        """Return the new value if the file has changed, otherwise None. An invalid file is logged once and ignored."""
         now = asyncio.get_running_loop().time()
         if 0 <= now - self._looked_at < _LOOK_S:
             return None
@@ -52,11 +52,11 @@ class FollowedFile(Generic[T]):
         try:
             return self.read()
         except ValueError as error:
-            logger.warning("%s; its earlier content stays in force", error)
+            logger.warning("%s; still using its previous content", error)
             return None
 
     def look_now(self) -> None:
-        """Let the next `changed` check the file, however soon it comes."""
+        """Make the next call to `changed` check the file regardless of the polling interval."""
         self._looked_at = -1.0
 
     def _stamped(self) -> tuple[int, ...] | None:

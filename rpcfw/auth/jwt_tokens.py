@@ -1,7 +1,7 @@
-"""JwtTokens: identifies users and services by JSON Web Tokens that an issuer has signed.
+"""An authenticator for JSON Web Tokens.
 
-PyJWT checks signature, audience and issuer (RFC 7519, RFC 8725). The dates are checked here, since a token that was
-verified is cached until it expires.
+PyJWT verifies the signature, audience and issuer (RFC 7519, RFC 8725). Expiry is checked in this module, because
+verified tokens are cached until they expire.
 """
 
 from __future__ import annotations
@@ -26,46 +26,51 @@ from rpcfw.auth.verifiers import UNKNOWN_ISSUER, UNKNOWN_KEY, TokenVerifier
 from rpcfw.errors import RpcError
 
 KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
-"""Keys, a file that contains them, or a function that gets them."""
+"""Verification keys, the path of a key file, or a function that fetches keys."""
 
 _MAX_KNOWN: Final = 4096
-"""Number of verified tokens in the cache."""
+"""Maximum number of verified tokens to cache."""
 _OLD_S: Final = 300.0
 """Keys from a function are fetched again after this time."""
 _UNKNOWN_S: Final = 10.0
-"""They are also fetched for a token that none of them has signed, but no more often than this."""
+"""Minimum interval between key fetches triggered by tokens with an unknown signing key."""
 _SCOPES: Final = ("scope", "scp")
 """The claims whose value is a space-separated list (RFC 8693, section 4.2)."""
 
 
 class JwtTokens(TokenVerifier):
-    """Identifies callers by JSON Web Tokens. Needs ``pip install rpcfw[jwt]``.
+    """An authenticator that identifies callers by JSON Web Tokens.
 
-        JwtTokens(Path("jwks.json"), algorithms=["ES256"], issuer="https://login.shop", audience="orders")
-
-    A token must be signed with one of the keys and algorithms, be made for the audience, and have an expiry date.
+    A token is accepted if it is signed with one of the given keys and algorithms, matches the issuer and audience, and
+    has an expiry time that has not passed. Use dots to refer to nested claims, as in ``realm_access.roles``. Requires
+    ``pip install rpcfw[jwt]``.
 
     Args:
-        keys: public keys or X.509 certificates as PEM, a JSON Web Key Set, or a secret; or a dict of several by their
-            ids. A `Path` is read again when the file changes. A function is called every five minutes, and when a token
-            is signed with an unknown key.
-        algorithms: the accepted ones. Those with a secret (HS256 ...) cannot be combined with those with public keys.
-        issuer: the accepted issuer, or several. None accepts all that have the key.
-        audience: the name of this service in tokens, or several. None accepts only tokens without an audience.
-        leeway_s: the accepted difference between clocks.
-        name: the claim with the caller's name, a string or an integer.
-        roles: the claim with the roles, or a function that takes all claims and returns the roles. A string is a single
-            role, except in ``scope`` and ``scp``, which are split at spaces.
-        claims: further required claims, each with its accepted value or a list of them:
-            ``{"token_use": "access", "client_id": ["web", "app"]}``. If the token has a list, one item must match.
-
-    In the name of a claim, dots lead to nested claims, as in ``realm_access.roles``.
+        keys: PEM public keys or X.509 certificates, a JSON Web Key Set, a secret, or a dict that maps key IDs to keys.
+            A `Path` is reloaded when the file changes. A function is called every five minutes, and when a token is
+            signed with an unknown key.
+        algorithms: The accepted algorithms. Symmetric algorithms such as HS256 cannot be mixed with asymmetric ones.
+        issuer: The accepted issuer or issuers. None accepts any issuer.
+        audience: The audience or audiences that identify this service. None accepts only tokens without an audience.
+        leeway_s: The allowed clock skew in seconds.
+        name: The claim that holds the caller's name, as a string or an integer.
+        roles: The claim that holds the roles, or a function that takes all claims and returns the roles. A string value
+            is a single role, except in ``scope`` and ``scp``, which are split on spaces.
+        claims: Additional required claims, each with one accepted value or a list of them, such as
+            ``{"token_use": "access"}``. If the token's claim is a list, at least one item must match.
 
     Raises:
-        ValueError: the keys cannot be used, or the algorithms are not safe.
+        ValueError: If the keys are unusable or the algorithms are unsafe.
+
+    Example:
+        ```python
+        keys = Path("jwks.json")
+        tokens = JwtTokens(keys, algorithms=["ES256"], issuer="https://login.shop", audience="orders")
+        server = rpcfw.serve(Shop(), middleware=[Login(tokens)])
+        ```
     """
 
-    def __init__(  # noqa: PLR0913  # what a token is held against
+    def __init__(  # noqa: PLR0913  # one parameter per validation setting
         self,
         keys: KeySource,
         *,
@@ -94,12 +99,18 @@ class JwtTokens(TokenVerifier):
             self._file = FollowedFile(keys, lambda data: read_key_file(data, self._algorithms))
             self._keys = self._file.read()
         elif callable(keys):
-            self._source = Refreshed(keys, self._take, "the keys that tokens are checked with")
+            self._source = Refreshed(keys, self._take, "the token verification keys")
         else:
             self._keys = read_keys(keys, self._algorithms)
 
     def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:
-        """The caller that a call's token names. Raises RpcError for an invalid token."""
+        """Verify the call's JSON Web Token and return the caller, or None if the call has no such token.
+
+        If keys must be fetched first, the result is an awaitable.
+
+        Raises:
+            RpcError: If the token is invalid or no keys are available.
+        """
         token = bearer_token(call)
         if token is None or token.count(".") != 2:
             return None
@@ -154,7 +165,10 @@ class JwtTokens(TokenVerifier):
         self._known.clear()  # tokens of a removed key are no longer valid
 
     def _may_ask(self, age_s: float) -> bool:
-        """Whether the keys are older than this, and were not just asked for. If so, the caller must fetch them."""
+        """Return whether the keys are older than `age_s` and no fetch was started recently.
+
+        If this returns True, the caller must start a fetch.
+        """
         now = asyncio.get_running_loop().time()
         may = now - self._fetched_at >= age_s and now - self._asked_at >= _UNKNOWN_S
         if may:
@@ -162,11 +176,11 @@ class JwtTokens(TokenVerifier):
         return may
 
     def _candidates(self, token: str) -> list[VerifyingKey]:
-        """The keys that a token may be signed with: the one with its key id, and those without an id."""
+        """Return the keys that may have signed the token: those with a matching key ID or without an ID."""
         try:
             header = jwt.get_unverified_header(token)
         except jwt.PyJWTError:
-            raise refused("the token is no JSON Web Token") from None
+            raise refused("the token is not a valid JSON Web Token") from None
         named = header.get("kid")
         return [key for key in self._keys if named is None or key.id is None or key.id == named]
 
@@ -199,7 +213,7 @@ class JwtTokens(TokenVerifier):
     def _remember(self, token: str, claims: Mapping[str, Any]) -> Principal:
         now, begins, ends = wall_clock(), claims.get("nbf", 0), claims["exp"]
         if not (is_date(begins) and is_date(ends)):
-            raise refused("the dates of the token are not numbers")
+            raise refused("the token's 'exp' and 'nbf' claims must be numbers")
         if now >= ends + self._leeway_s:
             raise _expired()
         if now < begins - self._leeway_s:
@@ -210,7 +224,7 @@ class JwtTokens(TokenVerifier):
         if type(name) is int:
             name = str(name)
         if not isinstance(name, str) or not name:
-            raise refused(f"the token names nobody: it lacks the claim {self._name!r}")
+            raise refused(f"the token does not identify a caller: it lacks the claim {self._name!r}")
         principal = Principal(name, self._roles_in(claims), claims, ends + self._leeway_s)
         if len(self._known) >= _MAX_KNOWN:
             del self._known[next(iter(self._known))]
@@ -248,7 +262,7 @@ def _accepted_values(claims: Mapping[str, Any]) -> dict[str, list[Any]]:
     for path, values in accepted.items():
         if not values or not all(isinstance(value, str | int | float) for value in values):
             raise TypeError(
-                f"claims[{path!r}] is {claims[path]!r}: give a string, a number, a bool, or a list of accepted ones"
+                f"claims[{path!r}] is {claims[path]!r}; expected a string, a number, a bool, or a list of those"
             )
     return accepted
 
@@ -268,9 +282,9 @@ def _expired() -> RpcError:
 
 
 def _told(error: jwt.PyJWTError) -> str:
-    """What is wrong with a correctly signed token. The text does not quote its claims."""
+    """Return the error message for a correctly signed but invalid token, without quoting its claims."""
     if isinstance(error, jwt.InvalidAudienceError):
-        return "the token is for another service: its audience is not that of this one"
+        return "the token is for another service: its audience does not match"
     if isinstance(error, jwt.InvalidIssuerError):
         return UNKNOWN_ISSUER
     if isinstance(error, jwt.MissingRequiredClaimError):

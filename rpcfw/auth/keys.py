@@ -1,6 +1,6 @@
-"""Keys for JSON Web Tokens, read from PEM, X.509 certificates, JSON Web Keys or secrets.
+"""Loads JSON Web Token verification keys from PEM, X.509 certificates, JSON Web Keys or secrets.
 
-Each key is only used with the algorithms that fit it, whatever algorithm a token names.
+Each key is used only with compatible algorithms, regardless of the algorithm in the token's header.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ _UNUSABLE: Final = (jwt.PyJWTError, UnsupportedAlgorithm, TypeError, ValueError,
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class VerifyingKey:
-    """A key with its algorithms.
+    """A verification key and the algorithms it can be used with.
 
     Attributes:
-        id: the id in tokens; None if the key has none.
-        key: in the form that PyJWT takes.
-        algorithms: those that fit the key.
+        id: The key ID, or None if the key has none.
+        key: The key in the form that PyJWT accepts.
+        algorithms: The algorithms that are compatible with the key.
     """
 
     id: str | None
@@ -53,14 +53,16 @@ class VerifyingKey:
 
 
 def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
-    """Refuse algorithms that are not safe. Raises ValueError."""
+    """Validate the algorithms and return them as a tuple. Raises ValueError if they are unsafe."""
     if isinstance(algorithms, str):
-        raise TypeError(f'algorithms={algorithms!r} is one text: write algorithms=["{algorithms}"]')
+        raise TypeError(
+            f'algorithms={algorithms!r} must be a list, not a string: use algorithms=["{algorithms}"]'
+        )
     chosen = frozenset(algorithms)
     if not chosen or not (chosen <= ASYMMETRIC or chosen <= SYMMETRIC):
         raise ValueError(
             f"algorithms={[*algorithms]!r} must be one or more of {', '.join(sorted(ASYMMETRIC))}, or of "
-            f"{', '.join(sorted(SYMMETRIC))}: with both kinds a public key could pass for a secret"
+            f"{', '.join(sorted(SYMMETRIC))}: mixing both kinds would allow a public key to be used as a secret"
         )
     return tuple(algorithms)
 
@@ -86,8 +88,8 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
         )
     if not found:
         raise ValueError(
-            f"there is no key for {' or '.join(algorithms)}: give a public key or a certificate as PEM, a JSON Web Key "
-            "Set, or for HS256 a secret of at least 32 bytes; the key of a file as pathlib.Path(...)"
+            f"there is no key for {' or '.join(algorithms)}: pass a PEM public key or certificate, a JSON Web Key "
+            "Set, or for HS256 a secret of at least 32 bytes; to read keys from a file, pass a pathlib.Path"
         )
     for problem in problems:
         logger.warning("ignoring a key that is too short: %s", problem)
@@ -145,7 +147,7 @@ def _text(given: str | bytes) -> str:
 
 
 def _without_issuers(blocks: Sequence[str]) -> list[str]:
-    """Drop the authorities of certificate chains: their keys sign certificates, not tokens."""
+    """Remove CA certificates from certificate chains, because their keys sign certificates and not tokens."""
     certificates: dict[str, x509.Certificate] = {}
     for block in blocks:
         with contextlib.suppress(ValueError):

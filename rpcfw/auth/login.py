@@ -1,4 +1,4 @@
-"""Login, the middleware of servers that identifies callers, and checks whether they may call the method."""
+"""Server middleware that authenticates callers and enforces access rules."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from rpcfw.auth.verifiers import combine_verifiers
 from rpcfw.errors import Code, RpcError
 
 Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
-"""Identifies the caller: returns a principal, or None if the call has no credentials of this kind.
+"""A function that takes a call and returns the caller's `Principal`, or None if it does not recognize the credentials.
 
-For wrong credentials it raises an RpcError, usually made by `refused`. Then the call fails, whatever other credentials
-it has.
+To reject invalid credentials, raise the error that `refused` returns. The call then fails even if it carries other
+valid credentials.
 """
 
 _Roles = tuple[tuple[str, ...], ...]
@@ -27,22 +27,27 @@ _UNKNOWN: Final[_Roles] = (("not looked up yet",),)
 
 
 class Login:
-    """Middleware of a server that lets nobody call a method without credentials, unless that is ``@public``.
+    """Server middleware that requires authentication for every method that is not marked ``@public``.
 
-        rpcfw.serve(Shop(), middleware=[Login(StaticTokens.of_file("tokens.json"))])
+    Unauthenticated calls fail with UNAUTHENTICATED. Callers that lack a role listed in ``@requires`` get
+    PERMISSION_DENIED. The built-in reflection and health services require authentication too. Public methods ignore
+    invalid credentials, so that a client with an expired token can request a new one.
 
-    Unknown callers are refused with UNAUTHENTICATED, and callers without a role that ``@requires`` names with
-    PERMISSION_DENIED. rpcfw's own services, for reflection and health, need a login as well. Put `Login` before all
-    middleware that does expensive work. For a public method wrong credentials are ignored, so that a client whose token
-    has expired can get a new one.
+    Place `Login` before any middleware that does expensive work.
 
     Args:
-        authenticators: are asked in this order, until one identifies the caller. With several `JwtTokens`, a token is
+        *authenticators: Tried in order until one identifies the caller. If you pass several `JwtTokens`, a token is
             valid if any of them accepts it.
-        rules: for services that you cannot decorate: ``{rpcfw.health.Health: public}``. A service that extends one
-            of these has its rule at the methods that it inherits.
-        delegates: a role. Services with this role may call on behalf of users, and are trusted to state their names and
-            roles; see `OnBehalf`. By default no service may.
+        rules: Access rules for services that you cannot decorate, such as ``{rpcfw.health.Health: public}``. A rule
+            also applies to the methods that other services inherit from that interface.
+        delegates: The role that allows a service to call on behalf of users; see `OnBehalf`. Such a service is trusted
+            to report the user's name and roles. By default, delegation is disabled.
+
+    Example:
+        ```python
+        login = Login(StaticTokens.of_file("tokens.json"))
+        server = rpcfw.serve(Shop(), middleware=[login])
+        ```
     """
 
     handles: ClassVar[tuple[type[Marker], ...]] = (AccessRule,)
@@ -55,7 +60,7 @@ class Login:
         delegates: str | None = None,
     ) -> None:
         if not authenticators:
-            raise TypeError("Login() knows nobody: give it an authenticator, such as StaticTokens(...)")
+            raise TypeError("Login() requires at least one authenticator, such as StaticTokens(...)")
         for number, authenticator in enumerate(authenticators):
             check_function(authenticator, f"authenticators[{number}]", "a call", "StaticTokens(...)")
         for interface, rule in (rules or {}).items():
@@ -71,7 +76,7 @@ class Login:
 
     @property
     def authenticators(self) -> tuple[Authenticator, ...]:
-        """The authenticators, in the order in which they are asked."""
+        """The authenticators, in the order in which they are tried."""
         return self._authenticators
 
     @authenticators.setter
@@ -80,7 +85,7 @@ class Login:
         self._chain = combine_verifiers(authenticators)
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Return a handler that authenticates and authorizes each call before passing it to `handler`."""
         admit = self.admit
 
         async def check(call: Call) -> Any:
@@ -88,7 +93,7 @@ class Login:
             if context is None:
                 raise RpcError(
                     Code.FAILED_PRECONDITION,
-                    "Login is a middleware of servers; a client logs in with middleware=[BearerToken(...)]",
+                    "Login is server middleware; to authenticate a client, use middleware=[BearerToken(...)]",
                     executed=False,
                 )
             context.principal = await admit(call)
@@ -97,7 +102,14 @@ class Login:
         return check
 
     async def admit(self, call: Call) -> Principal:
-        """Identify the caller. Raises RpcError if the call is not allowed."""
+        """Authenticate and authorize a call.
+
+        Returns:
+            The caller, or `NOBODY` for an anonymous call to a public method.
+
+        Raises:
+            RpcError: If the caller is not authenticated or lacks a required role.
+        """
         method = call.method
         needed = self._roles_of.get(method, _UNKNOWN)
         if needed is _UNKNOWN:
@@ -118,23 +130,23 @@ class Login:
             return principal
         if not principal.name:
             raise refused(
-                "the credentials of this call are not known here: this server has no such token or user"
+                "invalid credentials: unknown token or user"
                 if "authorization" in call.metadata
-                else "this server wants a login, and the call has no credentials: give the client "
-                "middleware=[rpcfw.auth.BearerToken(...)], or a command --token-file"
+                else "authentication required: configure the client with "
+                "middleware=[rpcfw.auth.BearerToken(...)], or pass --token-file on the command line"
             )
         for roles in needed:
             if principal.roles.isdisjoint(roles):
                 wanted = " or ".join(map(repr, roles))
                 raise RpcError(
                     Code.PERMISSION_DENIED,
-                    f"{method.path} wants the role {wanted}, which {principal.name!r} does not have",
+                    f"{method.path} requires the role {wanted}, which {principal.name!r} does not have",
                     executed=False,
                 )
         return principal
 
     def _find_roles(self, method: MethodSpec) -> _Roles | None:
-        """Groups of roles, of which a caller needs one each; None for a public method."""
+        """Return the required role groups, or None for a public method. A caller needs one role from each group."""
         rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]
         rules = rules or self._given_rules(method)
         if any(rule.is_public for rule in rules):
@@ -142,7 +154,7 @@ class Login:
         return tuple(rule.roles for rule in rules if rule.roles)
 
     def _given_rules(self, method: MethodSpec) -> list[AccessRule]:
-        """From `rules`: that of the method's service, or else that of the nearest interface that has the method."""
+        """Return the configured rule for the method's service, or for the nearest base interface with the method."""
         if method.service in self._rules:
             return [self._rules[method.service][1]]
         bases = [
@@ -162,7 +174,7 @@ class Login:
             needed = "" if self._delegates is None else f": it lacks the role {self._delegates!r}"
             raise RpcError(
                 Code.PERMISSION_DENIED,
-                f"{caller.name!r} may not call on behalf of others here{needed}",
+                f"{caller.name!r} is not allowed to call on behalf of other users{needed}",
                 executed=False,
             )
         try:
@@ -174,6 +186,6 @@ class Login:
                 raise ValueError
         except (ValueError, TypeError, KeyError, RecursionError):
             raise refused(
-                f"the metadata {ON_BEHALF_OF!r} does not name a user; send it by OnBehalf()"
+                f"the metadata {ON_BEHALF_OF!r} does not contain a valid user; use OnBehalf() to send it"
             ) from None
         return Principal(name, frozenset(roles), expires_at=caller.expires_at, actor=caller)

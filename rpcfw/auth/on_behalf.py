@@ -1,4 +1,4 @@
-"""OnBehalf: a service states for which user it calls another service."""
+"""Propagates the user's identity in calls between services."""
 
 from __future__ import annotations
 
@@ -11,17 +11,21 @@ from rpcfw._core.principal import ON_BEHALF_OF, Principal
 
 
 class OnBehalf:
-    """Client middleware for services: calls made while serving a user are made on that user's behalf.
+    """Client middleware that forwards the current user's identity to another service.
 
-        rpcfw.connect(url, middleware=[OnBehalf(), BearerToken(own_token)])
+    Use this in a service that calls other services while handling a request. The service authenticates with its own
+    credentials and also sends the user's name and roles. The receiving server accepts them only if the service has the
+    role set in ``Login(delegates=...)``, and exposes the service as `Principal.actor`. Calls made outside a user's
+    request, for example from a timer, carry only the service's identity.
 
-    The service logs in as itself, and also sends the user's name and roles. The other server accepts them only from
-    services with the role ``Login(delegates=...)``; there `Principal.actor` is the service. Calls made while no user is
-    served, such as those of timers, are the service's own.
+    Example:
+        ```python
+        client = rpcfw.connect(url, middleware=[OnBehalf(), BearerToken(service_token)])
+        ```
     """
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler."""
+        """Return a handler that adds the current user to each call and passes it to `handler`."""
 
         def send(call: Call) -> Awaitable[Any]:
             served = serving()
@@ -34,10 +38,15 @@ class OnBehalf:
 
 
 def on_behalf_of(user: Principal) -> dict[str, str]:
-    """Metadata for calls in a user's name that are not made while serving a call, for example by a website.
+    """Return the metadata for making a call on behalf of a user.
 
-        rpcfw.with_options(client.stub(Orders), metadata=on_behalf_of(Principal("ada", {"customer"})))
+    Use this where `OnBehalf` has no incoming call to take the user from, for example in a web application. The server
+    accepts the metadata only from callers with the role set in ``Login(delegates=...)``.
 
-    They are accepted under the same condition as those of `OnBehalf`.
+    Example:
+        ```python
+        metadata = on_behalf_of(Principal("ada", {"customer"}))
+        orders = rpcfw.with_options(client.stub(Orders), metadata=metadata)
+        ```
     """
     return {ON_BEHALF_OF: json.dumps({"name": user.name, "roles": sorted(user.roles)})}

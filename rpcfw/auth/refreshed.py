@@ -1,4 +1,4 @@
-"""Refreshed: fetches tokens and keys by a function that may be slow or fail. All calls that wait share one fetch."""
+"""Fetches tokens and keys with timeouts and retries. Concurrent calls share a single fetch."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ class _Failure(NamedTuple):
 
 
 class Refreshed(Generic[T]):
-    """Fetches a value, at most once at a time.
+    """A value that is fetched on demand, with at most one fetch in progress.
 
     Args:
-        fetch: returns the value. An ``async def`` runs on the loop, a plain ``def`` in a thread.
-        take: called with each value. The message of a ValueError that it raises is shown, so it must not quote secrets.
-        what: a description of the value for errors.
+        fetch: Returns the value. An async function runs on the event loop, a sync function in a thread.
+        take: Receives each fetched value. If it raises ValueError, the message is shown and must not contain secrets.
+        what: Describes the value in error messages.
     """
 
     def __init__(self, fetch: Callable[[], Any], take: Callable[[Any], None], what: str) -> None:
@@ -49,7 +49,7 @@ class Refreshed(Generic[T]):
 
     @property
     def is_fetching_here(self) -> bool:
-        """Whether this code runs within the fetch itself, which must not wait for itself."""
+        """Whether the current task is part of the fetch, in which case waiting for the fetch would deadlock."""
         return _current.get() is self
 
     @property
@@ -61,14 +61,14 @@ class Refreshed(Generic[T]):
     def begin(self) -> asyncio.Task[_Failure | None]:
         """Start a fetch, unless one is in progress. The task returns the last failure, or None for success."""
         if self._task is None or not self.is_fetching:
-            with detached():  # the deadline of the present call does not apply to others
+            with detached():  # the fetch is shared, so it must not inherit this call's deadline
                 self._task = asyncio.get_running_loop().create_task(self._run(), name=f"fetch {self._what}")
         return self._task
 
     async def wait(self, call: Call) -> None:
-        """Wait for a fetch, until the call's deadline at most. Raises RpcError if it fails.
+        """Wait for a fetch to finish. Raises RpcError if it fails or the call's deadline passes first.
 
-        The fetch continues without the call, so that later calls can use its result.
+        After a timeout the fetch continues in the background, so that later calls can use its result.
         """
         task = self.begin()
         try:

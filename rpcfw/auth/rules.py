@@ -1,4 +1,4 @@
-"""Decorators that say who may call a method. `Login` enforces them."""
+"""Access control decorators, enforced by `Login`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from rpcfw.errors import InterfaceError
 
 
 class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)"):
-    """What a caller needs. Write ``@requires(...)`` or ``@public``.
+    """An access rule for a method or service, created with ``@requires(...)`` or ``@public``.
 
     Attributes:
-        roles: any one of these is enough; without roles a login is.
-        is_public: no login is needed.
+        roles: The caller needs at least one of these roles. If empty, any authenticated caller is allowed.
+        is_public: Whether unauthenticated callers are allowed.
     """
 
     roles: tuple[str, ...] = ()
@@ -24,18 +24,27 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
 
 
 def requires(*roles: str) -> AccessRule:
-    """Let only callers with one of these roles call a method; without arguments, all callers that are logged in.
+    """Restrict a method to callers that have at least one of the given roles.
 
+    Without arguments, any authenticated caller is allowed. If you stack several rules, the caller must satisfy all of
+    them. To set a default for the methods that have no rule, decorate the class, below ``@rpcfw.service``.
+
+    Raises:
+        InterfaceError: If a role is not a non-empty string.
+
+    Example:
+        ```python
         @requires("admin", "support")
         async def refund(self, order_id: int) -> None: ...
-
-    Above a class, and below ``@rpcfw.service``, it applies to all methods without a rule. Of two rules both apply.
+        ```
     """
     for role in roles:
         if not isinstance(role, str) or not role:
-            raise InterfaceError(f"requires({role!r}): a role is a text, as in @requires('admin')")
+            raise InterfaceError(
+                f"requires({role!r}): a role must be a non-empty string, as in @requires('admin')"
+            )
     return AccessRule(roles)
 
 
 public: Final = AccessRule(is_public=True)
-"""Lets everybody call a method: ``@public``. Callers that are logged in are identified there as well."""
+"""A decorator that allows calls without authentication. Callers with valid credentials are still identified."""

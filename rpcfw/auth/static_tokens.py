@@ -1,4 +1,4 @@
-"""StaticTokens: long-lived tokens of services and scripts, which are kept as hashes."""
+"""An authenticator for long-lived tokens, such as those of services and scripts."""
 
 from __future__ import annotations
 
@@ -20,22 +20,26 @@ _EXAMPLE = '{"sha256:...": Principal("deployer", {"admin"})}'
 
 
 def hash_token(token: str) -> str:
-    """The hash of a token, which `StaticTokens` takes in its place, so that no configuration has the token itself.
+    """Return a hash that `StaticTokens` accepts in place of the token, so that you do not have to store the token.
 
-    Only for tokens that nobody can guess: make them with `secrets.token_urlsafe`.
+    The hash is unsalted SHA-256. Use it only for random tokens, such as those from `secrets.token_urlsafe`.
     """
     return _HASHED + hashlib.sha256(token.encode()).hexdigest()
 
 
 class StaticTokens:
-    """Identifies callers by tokens that were issued to them.
+    """An authenticator that looks up bearer tokens in a table.
 
-        StaticTokens({hash_token(token): Principal("deployer", {"admin"})})
-
-    Tokens are kept as hashes, under a key of this process, so that the time of a lookup says nothing about them.
+    Tokens are stored as hashes with a per-process key, which prevents timing attacks on the lookup.
 
     Args:
-        tokens: from each token, or its `hash_token`, to its owner.
+        tokens: Maps each token, or its hash from `hash_token`, to the caller that it identifies.
+
+    Example:
+        ```python
+        tokens = StaticTokens({hash_token(token): Principal("deployer", {"admin"})})
+        server = rpcfw.serve(Shop(), middleware=[Login(tokens)])
+        ```
     """
 
     def __init__(self, tokens: Mapping[str, Principal]) -> None:
@@ -43,20 +47,23 @@ class StaticTokens:
         for principal in tokens.values():
             if not isinstance(
                 principal, Principal
-            ):  # not shown: it may be a token that changed places with a name
+            ):  # do not show the value: it may be a token, if key and value were swapped
                 kind = type(principal).__name__
-                raise TypeError(f"tokens: a {kind} stands where a Principal belongs: write {_EXAMPLE}")
+                raise TypeError(
+                    f"tokens: expected a Principal as the value, got {kind}; for example {_EXAMPLE}"
+                )
         self._known = _by_hash(tokens)
         self._file: FollowedFile[Mapping[str, Principal]] | None = None
 
     @classmethod
     def of_file(cls, path: Path | str) -> StaticTokens:
-        """Read them from a JSON file, and again when it changes.
+        """Load tokens from a JSON file, and reload them whenever the file changes.
 
-            {"sha256:5e88...": {"name": "deployer", "roles": ["admin"]}}
+        The file has the form ``{"sha256:5e88...": {"name": "deployer", "roles": ["admin"]}}``. If a reload fails, a
+        warning is logged and the previous tokens stay in use.
 
-        Raises ValueError for a file that cannot be used. When a later version cannot be used, that is logged, and the
-        last good one stays in force.
+        Raises:
+            ValueError: If the file cannot be read or is invalid.
         """
         tokens = cls({})
         tokens._file = FollowedFile(Path(path), _tokens_in)
@@ -64,7 +71,7 @@ class StaticTokens:
         return tokens
 
     def __call__(self, call: Call) -> Principal | None:
-        """The owner of a call's token."""
+        """Return the caller that the call's bearer token identifies, or None if the token is missing or unknown."""
         token = bearer_token(call)
         if token is None:
             return None
@@ -79,7 +86,7 @@ def _by_hash(tokens: Mapping[str, Principal]) -> dict[bytes, Principal]:
 
 def _digest(token: str) -> bytes:
     if not token:
-        raise ValueError("a token is empty: everybody knows that one; make one with secrets.token_urlsafe()")
+        raise ValueError("a token must not be empty; generate one with secrets.token_urlsafe()")
     if not token.startswith(_HASHED):
         return hashlib.sha256(token.encode()).digest()
     try:
@@ -87,14 +94,12 @@ def _digest(token: str) -> bytes:
     except ValueError:
         digest = b""
     if len(digest) != _HASH_BYTES:
-        raise ValueError(
-            "a token that begins with 'sha256:' goes on with 64 hex digits; hash_token makes them"
-        )
+        raise ValueError("'sha256:' must be followed by 64 hex digits; use hash_token() to hash a token")
     return digest
 
 
 def _tokens_in(data: bytes) -> Mapping[str, Principal]:
-    """The tokens in a file. Raises ValueError, without a word of what is in it."""
+    """Parse a token file. Raises ValueError with a message that does not quote the content."""
     text = secret_text_of(data)
     try:
         written: Any = json_of(text)

@@ -1,6 +1,6 @@
-"""Streams of bytes on the running loop (tcp, tls, unix, memory) and datagrams beside them.
+"""Byte stream transports (TCP, TLS, Unix sockets, in-memory) and a UDP datagram transport.
 
-Transports carry bytes and know nothing about frames.
+Transports only move bytes. Framing is the job of the protocol layer.
 """
 
 from __future__ import annotations
@@ -53,5 +53,8 @@ __all__ = [
 
 
 def default_transports() -> dict[str, Transport]:
-    """A new stream transport for each scheme. Both ends of a ``mem://`` link must use the same dict."""
+    """Return a dict with a new transport for each of the schemes ``tcp``, ``tls``, ``unix`` and ``mem``.
+
+    To use ``mem://`` endpoints, pass the same dict to the client and the server.
+    """
     return {"tcp": TcpTransport(), "tls": TlsTransport(), "unix": UnixTransport(), "mem": MemoryTransport()}

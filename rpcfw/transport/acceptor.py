@@ -1,6 +1,7 @@
-"""Accepts connections at one listening socket, and copes with a lack of file descriptors.
+"""Accepts connections on a listening socket and handles file descriptor exhaustion.
 
-The loops' own servers do not: asyncio's then logs thousands of lines per second, uvloop's silently closes connections.
+The built-in servers handle it badly: asyncio logs thousands of lines per second, and uvloop silently closes
+connections.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ from rpcfw.transport.link import ReceiverFactory
 logger = get_logger("rpcfw")
 
 _PER_TURN = 64
-"""The number of links accepted before other callbacks of the loop run."""
+"""Maximum number of connections to accept per event loop iteration."""
 _PAUSE_S = 0.1
-"""The pause after `accept` has failed, mostly for lack of descriptors. Clients wait in the backlog meanwhile."""
+"""Delay after `accept` fails, usually for lack of file descriptors. Clients wait in the backlog meanwhile."""
 _WARNING_INTERVAL_S = 60.0
 
 
 class Acceptor:
-    """Accepts links at a listening socket, and closes the socket at the end.
+    """Accepts connections on a listening socket, which it owns and closes.
 
     Args:
-        listening: the socket.
-        receiver: makes the receiver of each link.
-        tls: the context for TLS; None for plain TCP.
-        handshake_timeout_s: the longest time for the TLS handshake of a client.
+        listening: The listening socket.
+        receiver: Creates the receiver for each connection.
+        tls: The TLS context, or None for plain TCP.
+        handshake_timeout_s: Timeout for a client's TLS handshake.
     """
 
     def __init__(
@@ -56,12 +57,12 @@ class Acceptor:
 
     @property
     def port(self) -> int:
-        """The port it listens on."""
+        """The local port of the listening socket."""
         port: int = self._listening.getsockname()[1]
         return port
 
     def close(self) -> None:
-        """Stop accepting. Existing links stay open."""
+        """Stop accepting connections. Existing connections stay open."""
         if self._listening.fileno() < 0:
             return
         if self._paused is not None:
@@ -80,14 +81,18 @@ class Acceptor:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                advice = "; raise `ulimit -n`, or have fewer clients" if error.errno == errno.EMFILE else ""
+                advice = (
+                    "; raise `ulimit -n`, or reduce the number of clients"
+                    if error.errno == errno.EMFILE
+                    else ""
+                )
                 self._warn(f"cannot accept clients: {error.strerror}{advice}")
                 self._loop.remove_reader(self._listening)
                 self._paused = self._loop.call_later(_PAUSE_S, self._resume)
                 return
             scarce = is_among_last(link.fileno())
             if scarce and self._tls is not None:  # a handshake would occupy the descriptor for too long
-                self._warn("refusing clients: this process has hardly any file descriptors left")
+                self._warn("refusing clients: this process is running out of file descriptors")
                 link.close()
                 continue
             link.setblocking(False)
@@ -95,7 +100,7 @@ class Acceptor:
             opening = self._loop.create_task(self._open(link))
             self._opening.add(opening)
             opening.add_done_callback(self._opening.discard)
-            if scarce:  # let its receiver refuse it before accepting the next one
+            if scarce:  # let the receiver reject this connection before accepting the next
                 return
 
     async def _open(self, link: socket.socket) -> None:
@@ -103,7 +108,7 @@ class Acceptor:
             await self._loop.connect_accepted_socket(
                 self._receiver, link, ssl=self._tls, ssl_handshake_timeout=self._handshake_timeout_s
             )
-        except OSError:  # the client has gone or failed its handshake; the loops' own servers ignore that too
+        except OSError:  # the client disconnected or failed the handshake; asyncio and uvloop ignore this too
             link.close()
 
     def _warn(self, what: str) -> None:
@@ -114,5 +119,8 @@ class Acceptor:
 
 
 def accepts_by_itself(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the loop's own server has to accept: a simulated network has no sockets, and Windows' loop no readers."""
+    """Return whether `loop.create_server` must be used instead of `Acceptor`.
+
+    A simulated network has no real sockets, and the Windows event loop does not support `add_reader`.
+    """
     return sys.platform == "win32" or hasattr(loop, "network")

@@ -1,6 +1,6 @@
-"""Datagrams over UDP, for one-way calls and heartbeats. They may be lost or reordered.
+"""UDP transport for one-way calls and heartbeats. Datagrams may be lost or reordered.
 
-They are no `Transport`, as that carries streams: a datagram link has no flow control, and its receiver is an
+This does not implement `Transport`, which is for streams: a datagram link has no flow control, and its receiver is an
 `asyncio.DatagramProtocol`.
 """
 
@@ -17,32 +17,35 @@ from rpcfw.transport.failure import connecting, unlistenable
 from rpcfw.transport.forks import close_on_fork
 
 MAX_DATAGRAM_BYTES = 65_507
-"""The longest datagram of UDP over IPv4 (RFC 768, RFC 791: 65,535 less both headers). On real networks, up to 1,200
-bytes are safe from fragmentation."""
+"""The maximum UDP payload over IPv4: 65,535 bytes minus the IP and UDP headers (RFC 768, RFC 791).
+
+To avoid fragmentation on real networks, stay within 1,200 bytes.
+"""
 
 DatagramReceiverFactory = Callable[[], asyncio.DatagramProtocol]
-"""Makes the receiver of a datagram link, which gets connection_made, datagram_received(data, address), error_received
-and connection_lost."""
+"""A function that creates the `asyncio.DatagramProtocol` for a datagram link or listener."""
 
 
 class DatagramTransport:
     """Sends and receives datagrams over UDP."""
 
     def __init__(self, *, reuse_port: bool = False, connect_timeout_s: float = 3.0) -> None:
-        """Set the options of all links.
+        """Configure the transport.
 
         Args:
-            reuse_port: let several processes listen on one port.
-            connect_timeout_s: timeout of the name lookup; UDP itself does not connect.
+            reuse_port: Allow several processes to listen on the same port.
+            connect_timeout_s: Timeout for resolving the host name.
         """
         self._reuse_port = reuse_port
         self._connect_timeout_s = connect_timeout_s
 
     async def connect(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramLink:
-        """Make a link to one peer. It succeeds even if nobody listens; error_received may be called later.
+        """Open a UDP socket for sending to one peer.
+
+        This succeeds even if the peer is not listening. The receiver's `error_received` may be called later.
 
         Raises:
-            RpcError: UNAVAILABLE, the host name cannot be looked up.
+            RpcError: UNAVAILABLE if the host name cannot be resolved.
         """
         loop = asyncio.get_running_loop()
         async with connecting(endpoint, self._connect_timeout_s):
@@ -53,7 +56,11 @@ class DatagramTransport:
         return DatagramLink(endpoint, transport)
 
     async def listen(self, endpoint: Endpoint, receiver: DatagramReceiverFactory) -> DatagramListener:
-        """Receive datagrams from anybody. Raises OSError that names the address and the fix."""
+        """Listen for datagrams from any sender.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_datagram_endpoint(
@@ -68,49 +75,56 @@ class DatagramTransport:
 
 
 class DatagramLink:
-    """Datagrams to and from one peer."""
+    """A UDP socket that exchanges datagrams with one peer."""
 
     def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
         self.endpoint = endpoint
         self._transport = transport
 
     def send(self, data: bytes | bytearray | memoryview) -> None:
-        """Send a datagram without waiting. Raises RpcError when it is too long."""
+        """Send a datagram without blocking. Raises RpcError if it exceeds `MAX_DATAGRAM_BYTES`."""
         _check_size(data, self.endpoint)
         self._transport.sendto(data)
 
     def close(self) -> None:
-        """Send queued datagrams, then close; connection_lost follows."""
+        """Send any queued datagrams and close the socket. The receiver's `connection_lost` is called afterwards."""
         self._transport.close()
 
     def is_closing(self) -> bool:
-        """Whether `close` was called."""
+        """Return whether `close` has been called."""
         return self._transport.is_closing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """``peername`` and ``sockname``."""
+        """Return socket information such as ``peername`` or ``sockname``, or `default` if it is unavailable."""
         return self._transport.get_extra_info(name, default)
 
 
 class DatagramListener:
-    """Receives datagrams from anybody, and can answer them."""
+    """A UDP socket that receives datagrams from any sender and can reply to them."""
 
     def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
-        """Args: endpoint: with the actual port."""
+        """Wrap a bound transport. `endpoint` must contain the actual port."""
         self.endpoint = endpoint
         self._transport = transport
 
     def sendto(self, data: bytes | bytearray | memoryview, address: tuple[Any, ...]) -> None:
-        """Send a datagram to an address from datagram_received. Raises RpcError when it is too long."""
+        """Send a datagram to an address that was passed to `datagram_received`.
+
+        Raises:
+            RpcError: If the datagram exceeds `MAX_DATAGRAM_BYTES`.
+        """
         _check_size(data, self.endpoint)
         self._transport.sendto(data, address)
 
     def close(self) -> None:
-        """Stop receiving, send queued datagrams, then close; connection_lost follows."""
+        """Stop receiving, send any queued datagrams and close the socket.
+
+        The receiver's `connection_lost` is called afterwards.
+        """
         self._transport.close()
 
     def is_closing(self) -> bool:
-        """Whether `close` was called."""
+        """Return whether `close` has been called."""
         return self._transport.is_closing()
 
 
@@ -118,7 +132,7 @@ def _check_size(data: bytes | bytearray | memoryview, endpoint: Endpoint) -> Non
     size = data.nbytes if isinstance(data, memoryview) else len(data)
     if size > MAX_DATAGRAM_BYTES:
         message = (
-            f"{endpoint.address}: a datagram carries at most {MAX_DATAGRAM_BYTES} bytes, this has {size}; "
+            f"{endpoint.address}: a datagram carries at most {MAX_DATAGRAM_BYTES} bytes, got {size}; "
             "send less, or use tcp://"
         )
         raise RpcError(Code.INVALID_ARGUMENT, message, origin=Origin.LOCAL, executed=False)

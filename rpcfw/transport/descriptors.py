@@ -1,6 +1,6 @@
-"""Queries about file descriptors: whether the process is running out of them, and whether a peer has hung up.
+"""Checks whether the process is running out of file descriptors, and whether a peer has disconnected.
 
-A new descriptor gets the lowest free number, so its number is a lower bound of how many are in use.
+A new descriptor gets the lowest free number, so that number is a lower bound on how many are in use.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import select
 from rpcfw.transport.link import Link
 
 _MOST_KEPT = 100
-"""Descriptors reserved for handlers; with a low limit, an eighth of it."""
+"""Number of descriptors reserved for handlers, capped at an eighth of the limit."""
 
 
 def descriptor_limit() -> int | None:
-    """The limit of descriptors of this process; None if there is none or the system has no such limit."""
+    """Return the process's file descriptor limit, or None if it is unlimited or unsupported."""
     try:
         import resource
     except ImportError:
@@ -24,17 +24,17 @@ def descriptor_limit() -> int | None:
 
 
 def is_among_last(descriptor: int) -> bool:
-    """Whether only the reserved descriptors are left after this one."""
+    """Return whether a descriptor falls in the reserved range just below the limit."""
     limit = descriptor_limit()
     return limit is not None and descriptor >= limit - min(_MOST_KEPT, limit // 8)
 
 
 _ENDS = getattr(select, "POLLRDHUP", 0) | getattr(select, "POLLHUP", 0) | getattr(select, "POLLERR", 0)
-"""Linux has POLLRDHUP, for a peer that sends no more. Elsewhere only a completely closed link is detected."""
+"""POLLRDHUP detects a half-closed connection on Linux. Other systems detect only a fully closed one."""
 
 
 def is_hung_up(link: Link) -> bool:
-    """Whether the peer has closed the link. There may still be unread data from it."""
+    """Return whether the peer has closed the connection. Unread data may remain."""
     if link.is_closing():
         return True
     socket = link.get_extra_info("socket")

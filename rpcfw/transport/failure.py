@@ -1,7 +1,6 @@
-"""Turns errors of sockets and TLS into errors for users: which endpoint, what happened, what to check.
+"""Translates socket and TLS errors into messages that state the endpoint, the cause and a suggested fix.
 
-This is the only place where they are translated. Codes follow gRPC: UNAVAILABLE if another attempt may succeed, later
-or at another server.
+All such translation happens here. As in gRPC, UNAVAILABLE means that a retry may succeed, later or on another server.
 """
 
 from __future__ import annotations
@@ -19,31 +18,37 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 
 _CONNECT_CHECKS = {
-    errno.ECONNREFUSED: "check that the server runs and listens exactly there",
-    errno.ENOENT: "no such socket file: check the path and that the server runs",
+    errno.ECONNREFUSED: "check that the server is running and listening on this address",
+    errno.ENOENT: "no such socket file: check the path and that the server is running",
     errno.EACCES: "check the permissions of the socket file and its folders",
     errno.EPERM: "check the permissions of the socket file, or the firewall of this host",
     errno.ENETUNREACH: "check the address and this host's routes",
     errno.EHOSTUNREACH: "check the address and this host's routes",
     errno.ETIMEDOUT: "check the address, and that no firewall drops packets to it",
-    errno.EMFILE: "this process has too many open files: raise `ulimit -n` or close links",
-    errno.EAGAIN: "the server accepts too slowly: raise its backlog, or try again",
+    errno.EMFILE: "this process has too many open files: raise `ulimit -n` or close unused connections",
+    errno.EAGAIN: "the server is not accepting connections fast enough: raise its backlog, or try again",
 }
 _LISTEN_CHECKS = {
-    errno.EADDRINUSE: "another server has it: stop that one, or choose another address (port 0: any free one)",
+    errno.EADDRINUSE: "stop the server that is using it, or choose another address (port 0 selects a free port)",
     errno.EADDRNOTAVAIL: "not an address of this host: use 127.0.0.1, 0.0.0.0 or one that `ip addr` shows",
-    errno.EACCES: "ports below 1024 need privileges, a socket file needs a folder this user may write",
+    errno.EACCES: "ports below 1024 need privileges, and a socket file needs a writable directory",
     errno.ENOENT: "the folder does not exist: create it first",
     errno.EMFILE: "this process has too many open files: raise `ulimit -n`",
 }
 _NAME_CHECK = "check the spelling of the host name and this host's resolver"
-_DEFAULT_CHECK = "check the address and that the server runs"
+_DEFAULT_CHECK = "check the address and that the server is running"
 _HOSTNAME_MISMATCH, _IP_MISMATCH = 62, 64  # X509_V_ERR_* of OpenSSL
 _EXPIRED, _NOT_YET_VALID = 10, 9
 
 
 def unreachable(endpoint: Endpoint, error: BaseException, check: str | None = None) -> RpcError:
-    """The error for a failed connection or TLS handshake. Raise it `from` the original."""
+    """Create the UNAVAILABLE error for a failed connection attempt or TLS handshake.
+
+    Args:
+        endpoint: The endpoint that could not be reached.
+        error: The original exception. Chain it with ``raise ... from error``.
+        check: A suggested fix for the message. By default, one is chosen based on `error`.
+    """
     what = _reason(error)
     message = f"cannot connect to {endpoint.address}: {what}; {check or _connect_check(error)}"
     details: dict[str, Any] = {"endpoint": endpoint.address}
@@ -53,14 +58,20 @@ def unreachable(endpoint: Endpoint, error: BaseException, check: str | None = No
 
 
 def broken(error: BaseException) -> str:
-    """Describe why an open link broke, with what to check if that is known."""
+    """Describe why an open connection failed, with a suggested fix for TLS errors."""
     if isinstance(error, ssl.SSLError):
         return f"{_reason(error)}; {_connect_check(error)}"
     return str(error)
 
 
 def unlistenable(endpoint: Endpoint, error: OSError | UnicodeError, check: str | None = None) -> OSError:
-    """The error for an address that cannot be listened on, with the original's errno. Raise it `from` the original."""
+    """Create the OSError for a failure to listen on an endpoint, preserving the original ``errno``.
+
+    Args:
+        endpoint: The endpoint that could not be bound.
+        error: The original exception. Chain it with ``raise ... from error``.
+        check: A suggested fix for the message. By default, one is chosen based on `error`.
+    """
     number = None if isinstance(error, (socket.gaierror, UnicodeError)) else error.errno
     if check is None:
         check = _NAME_CHECK if number is None else _LISTEN_CHECKS.get(number, "check the address")
@@ -70,7 +81,7 @@ def unlistenable(endpoint: Endpoint, error: OSError | UnicodeError, check: str |
 
 @asynccontextmanager
 async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None]:
-    """Limit the block, which opens one link, to `timeout_s` seconds, and translate its errors."""
+    """Apply a timeout to a connection attempt and convert its errors to RpcError."""
     limit = asyncio.timeout(timeout_s)
     try:
         async with limit:
@@ -94,7 +105,7 @@ def _reason(error: BaseException) -> str:
     if isinstance(error, UnicodeError):
         return f"the host name cannot be looked up ({error})"
     if _is_end_of_handshake(error):
-        return "the server closed the link during the TLS handshake"
+        return "the server closed the connection during the TLS handshake"
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno).lower()
     return str(error) or type(error).__name__
@@ -108,27 +119,27 @@ def _connect_check(error: BaseException) -> str:
     if isinstance(error, (socket.gaierror, UnicodeError)):
         return _NAME_CHECK
     if _is_end_of_handshake(error):
-        return "check that the server speaks TLS on this port, and its log"
+        return "check that the server speaks TLS on this port, and see the server's log"
     if isinstance(error, OSError) and error.errno in _CONNECT_CHECKS:
         return _CONNECT_CHECKS[error.errno]
     return _DEFAULT_CHECK
 
 
 def _is_end_of_handshake(error: BaseException) -> bool:
-    # Connecting is refused, never reset. When the server closes, the loop makes an error without an errno; when
-    # it closes with bytes unread, the system's own arrives.
+    # A TCP connect is refused rather than reset, so a reset must come from the handshake. The event loop raises it
+    # without an errno if the server closes cleanly, and with ECONNRESET if the server leaves data unread.
     return isinstance(error, ConnectionResetError) and error.errno in (None, errno.ECONNRESET)
 
 
 def _certificate_check(verify_code: int) -> str:
     if verify_code in (_HOSTNAME_MISMATCH, _IP_MISMATCH):
-        return "connect by a name the certificate holds, or say which with hostname="
+        return "use a host name that the certificate lists, or set the expected name with hostname="
     if verify_code in (_EXPIRED, _NOT_YET_VALID):
         return "renew the server's certificate, and check both clocks"
-    return "give the root certificate that signed it with ca= or TlsConfig(ca=...)"
+    return "specify the root certificate that signed it with ca= or TlsConfig(ca=...)"
 
 
 def _handshake_check(reason: str) -> str:
     if "ALERT" in reason:
-        return "the server refused this side: give cert= and key= signed by an authority it trusts"
+        return "the server rejected this client: set cert= and key= to a certificate signed by a CA that it trusts"
     return "check that the server speaks TLS on this port; without TLS the address starts with tcp://"

@@ -1,7 +1,7 @@
-"""Keeps rpcfw's sockets out of forked child processes.
+"""Closes rpcfw's sockets in forked child processes.
 
-Close-on-exec does not apply to `os.fork`. A child that keeps a listening socket takes connections that nobody accepts,
-and one that keeps a connection hides its end from the peer.
+Close-on-exec does not apply to `os.fork`. If a child kept a listening socket, connections would queue without being
+accepted. If it kept a connection, the peer would not see it close.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ class _Socket(Protocol):
 
 
 _sockets: dict[int, tuple[tuple[int, int], weakref.ref[asyncio.AbstractEventLoop] | None]] = {}
-"""The identity and the loop of each descriptor. An entry outlives its socket, until the number is used again."""
+"""Maps each descriptor to its file identity and event loop. An entry remains until the number is reused."""
 
 
 def close_on_fork(socket: _Socket | None, loop: asyncio.AbstractEventLoop | None = None) -> None:
     """Close a socket in every child process that is forked from now on.
 
     Args:
-        socket: None for a link without a socket.
-        loop: the loop that uses the socket. If it is not running at the fork, the child keeps the socket and can run
-            the loop itself, as a daemon does.
+        socket: The socket. None is ignored.
+        loop: The event loop that uses the socket. If it is not running at the time of the fork, the child keeps the
+            socket, so that a daemonized child can run the loop.
     """
     if socket is None or hasattr(loop, "network"):  # a simulated network has no descriptors
         return
@@ -49,7 +49,7 @@ def _close_in_child() -> None:
         loop = None if owner is None else owner()
         if (loop is None or loop.is_running()) and _identity(descriptor) == identity:
             del _sockets[descriptor]
-            # The number stays taken, because the inherited socket object may still close it.
+            # Keep the descriptor number occupied, because the inherited socket object may still close it.
             with contextlib.suppress(OSError), open(os.devnull, "rb", buffering=0) as null:
                 os.dup2(null.fileno(), descriptor, inheritable=False)
 

@@ -1,7 +1,7 @@
-"""The interfaces of transports: `Link`, `Listener`, and `Transport`, which makes both.
+"""The `Transport`, `Link` and `Listener` interfaces.
 
-They have the shape of asyncio's Transport and BufferedProtocol, so for sockets the loop's own transport is the link,
-without another layer.
+They mirror asyncio's `Transport` and `BufferedProtocol`, so the event loop's socket transports can be used as links
+without a wrapper.
 """
 
 from __future__ import annotations
@@ -13,101 +13,105 @@ from typing import Any, Protocol
 from rpcfw._core.endpoint import Endpoint
 
 Receiver = asyncio.BufferedProtocol
-"""Receives the events of a link: connection_made(link), get_buffer / buffer_updated, pause_writing / resume_writing,
-eof_received, connection_lost(error or None). `get_buffer` must return a memoryview: asyncio's TLS fills slices of it,
-and a slice of a bytearray is a copy. A link may fill only a part of the buffer, and calls `get_buffer` with any size
-hint, even -1."""
+"""The `asyncio.BufferedProtocol` that receives the data and events of a link.
+
+`get_buffer` must return a memoryview, because asyncio's TLS layer writes to slices of it and slicing a bytearray makes
+a copy. A link may fill only part of the buffer, and may pass any size hint, including -1.
+"""
 
 ReceiverFactory = Callable[[], asyncio.BufferedProtocol]
-"""Makes the receiver of one link. After a failed connect or TLS handshake none of its methods is called, so it must not
-acquire resources before connection_made."""
+"""A function that creates the receiver for a link.
+
+If the connection or TLS handshake fails, none of the receiver's methods are called. It must therefore not acquire
+resources before `connection_made`.
+"""
 
 
 class Link(Protocol):
-    """A stream of bytes in each direction. Use it only on its own event loop.
+    """A bidirectional byte stream. Use it only from the event loop that created it.
 
-    After connection_lost, only call `is_closing`: other methods behave differently on each loop (uvloop raises
-    RuntimeError, asyncio's abort may raise AttributeError). Do not call `pause_reading` within connection_made, as
-    uvloop starts reading when that returns.
+    After `connection_lost`, only `is_closing` is safe to call: other methods may raise RuntimeError on uvloop, and
+    `abort` may raise AttributeError on asyncio. Do not call `pause_reading` inside `connection_made`, because uvloop
+    starts reading when that callback returns.
     """
 
     def write(self, data: bytes | bytearray | memoryview, /) -> None:
-        """Queue bytes without waiting. After `close` this does nothing.
+        """Queue data for sending without blocking. Does nothing after `close`.
 
-        Do not modify the buffer afterwards: uvloop, and asyncio from Python 3.12 on, keep a view of it until it is
+        Do not modify the buffer afterwards. uvloop, and asyncio on Python 3.12 and later, keep a view of it until it is
         sent.
         """
 
     def writelines(self, parts: Iterable[bytes | bytearray | memoryview], /) -> None:
-        """Queue several buffers. uvloop, and asyncio from Python 3.12 on, send them without joining them.
+        """Queue several buffers for sending.
 
-        Call it through `rpcfw.transport.vectored_write`, which works around bugs of asyncio.
+        uvloop, and asyncio on Python 3.12 and later, send the buffers without concatenating them. Call this method
+        through `rpcfw.transport.vectored_write`, which works around bugs in asyncio.
         """
 
     def pause_reading(self) -> None:
-        """Deliver no data until `resume_reading`. Meanwhile the end of the stream, even a reset, may go unnoticed."""
+        """Stop delivering data until `resume_reading` is called. A disconnect may go unnoticed while paused."""
 
     def resume_reading(self) -> None:
-        """Continue to deliver data."""
+        """Resume delivering data to the receiver."""
 
     def get_write_buffer_size(self) -> int:
-        """The number of queued bytes that the system (for ``mem``: the peer) has not taken yet."""
+        """Return the number of queued bytes not yet passed to the operating system, or to the peer for ``mem://``."""
         ...
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the numbers of queued bytes at which pause_writing (`high`) and resume_writing (`low`) are called."""
+        """Set the write buffer sizes that trigger `pause_writing` (`high`) and `resume_writing` (`low`)."""
 
     def close(self) -> None:
-        """Stop reading, send queued data, then close; connection_lost(None) follows.
+        """Stop reading, send any queued data and close the link.
 
-        If the peer does not read, this never ends; `abort` does not wait.
+        The receiver's `connection_lost` is then called with None. If the peer stops reading, the link never finishes
+        closing. Use `abort` to close it without waiting.
         """
 
     def abort(self) -> None:
-        """Discard queued data and close at once."""
+        """Close the link immediately and discard any queued data."""
 
     def is_closing(self) -> bool:
-        """Whether `close` or `abort` was called, or the connection is lost."""
+        """Return whether the link is closing, closed or lost."""
         ...
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Get ``peername`` or ``sockname``; with TLS also ``peercert`` or ``ssl_object``."""
+        """Return connection information: ``peername``, ``sockname``, or for TLS ``peercert`` and ``ssl_object``."""
 
 
 class Listener(Protocol):
-    """Accepts links at one address."""
+    """A server-side object that accepts connections on one endpoint."""
 
     @property
     def endpoint(self) -> Endpoint:
-        """The address it listens on, with the actual port if 0 was given."""
+        """The endpoint being listened on. If port 0 was requested, this contains the assigned port."""
         ...
 
     def close(self) -> None:
-        """Stop accepting. Existing links stay open. May be called again."""
+        """Stop accepting connections. Existing connections stay open. Safe to call more than once."""
 
     async def wait_closed(self) -> None:
-        """Wait until `close` was called and the address is free. Does not wait for links."""
+        """Wait until the listener is closed and its address is released. Does not wait for open connections."""
 
 
 class Transport(Protocol):
-    """Connects and listens for one scheme."""
+    """The interface for opening and accepting connections for one URL scheme."""
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Open a link.
-
-        If it is cancelled, nothing stays open.
+        """Connect to an endpoint and return the link. If the call is cancelled, no connection is left open.
 
         Raises:
-            RpcError: UNAVAILABLE when the endpoint did not answer; INVALID_ARGUMENT or FAILED_PRECONDITION when the
-                settings of this side are wrong. ``executed`` is False.
+            RpcError: UNAVAILABLE if the endpoint is unreachable, or INVALID_ARGUMENT or FAILED_PRECONDITION if the
+                local configuration is invalid. ``executed`` is always False.
         """
         ...
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept links, each with its own receiver.
+        """Start accepting connections on an endpoint, creating a receiver for each one.
 
         Raises:
-            OSError: the address cannot be used. The message names it and the fix, and ``errno`` is the system's.
-            ValueError: the endpoint or the settings are wrong.
+            OSError: If the address cannot be bound. ``errno`` is the operating system's error number.
+            ValueError: If the endpoint or the configuration is invalid.
         """
         ...

@@ -1,7 +1,4 @@
-"""The `Listener` of socket transports, which closes the acceptors of one endpoint.
-
-The acceptors do the accepting.
-"""
+"""The `Listener` implementation shared by the socket transports."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from rpcfw.transport.acceptor import Acceptor
 
 
 class SocketListener:
-    """The acceptors for one endpoint, one for each address of its host name."""
+    """A listener that owns one acceptor for each address that the endpoint's host name resolves to."""
 
     def __init__(
         self,
@@ -21,14 +18,14 @@ class SocketListener:
         servers: Sequence[Acceptor | asyncio.Server],
         before_close: Callable[[], None] | None = None,
     ) -> None:
-        """Args: before_close: called once before the sockets close, to remove the file of a Unix socket."""
+        """Take ownership of the servers. `before_close` runs once before they close, to remove a Unix socket file."""
         self.endpoint = endpoint
         self._servers = servers
         self._before_close = before_close
         self._closed = asyncio.Event()
 
     def close(self) -> None:
-        """Stop accepting. Existing links stay open."""
+        """Stop accepting connections. Existing connections stay open."""
         if self._closed.is_set():
             return
         self._closed.set()
@@ -38,7 +35,7 @@ class SocketListener:
             server.close()
 
     async def wait_closed(self) -> None:
-        """Wait until `close` was called and the address is free."""
+        """Wait until the listener is closed and its address is released."""
         # Not Server.wait_closed(), which from Python 3.12 on also waits for all links.
         await self._closed.wait()
         await asyncio.sleep(0)  # uvloop frees the descriptor in its next iteration

@@ -1,7 +1,7 @@
-"""Links within one process and event loop, by name: for tests, and for services in the same process.
+"""In-memory transport for tests and for services that share a process and an event loop.
 
-They behave like sockets (partial reads, write limits, end of stream, resets), but deterministically. Names belong to a
-`MemoryTransport`, not to the process, so both ends must use the same object.
+Links behave like sockets (partial reads, write limits, end of stream, resets) but are deterministic. Names are scoped
+to a `MemoryTransport` instance, so the client and the server must use the same one.
 """
 
 from __future__ import annotations
@@ -18,22 +18,32 @@ from rpcfw.transport.failure import unlistenable, unreachable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
 
 MAX_TURN_BYTES = 262_144
-"""The largest amount of data that a link delivers in one iteration of the loop, so that other callbacks run too."""
+"""Maximum number of bytes that a link delivers per event loop iteration, so that other callbacks can run."""
 _HIGH_WATER_BYTES = 65_536
 
 
 class MemoryTransport:
-    """Links by name, ``mem://name``, between users of this object."""
+    """An in-memory transport for ``mem://name`` endpoints.
+
+    The client and the server must use the same instance and the same event loop.
+
+    Example:
+        ```python
+        transports = {"mem": MemoryTransport()}
+        async with rpcfw.serve(Shop(), listen="mem://shop", transports=transports):
+            client = rpcfw.connect("mem://shop", transports=transports)
+        ```
+    """
 
     def __init__(self) -> None:
         self._listeners: dict[str, MemoryListener] = {}
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Open a link to the listener with this name, without waiting."""
+        """Connect to the listener with the endpoint's name. Raises RpcError if there is none on this event loop."""
         listener = self._listeners.get(endpoint.host)
         if listener is None:
             error = ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens under that name")
-            check = "listen first, and through the same MemoryTransport"
+            check = "start the server first, and use the same MemoryTransport on both sides"
             raise unreachable(endpoint, error, check) from error
         loop = asyncio.get_running_loop()
         if loop is not listener.loop:
@@ -51,7 +61,7 @@ class MemoryTransport:
         return near
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept links under a name."""
+        """Accept connections under the endpoint's name. Raises OSError if the name is in use."""
         name = endpoint.host
         if name in self._listeners:
             error = OSError(errno.EADDRINUSE, "the name is taken")
@@ -62,10 +72,10 @@ class MemoryTransport:
 
 
 class MemoryListener:
-    """Accepts links under one name."""
+    """A listener for one ``mem://`` name."""
 
     def __init__(self, endpoint: Endpoint, receiver: ReceiverFactory, free: Callable[[], object]) -> None:
-        """Args: free: called once, to release the name."""
+        """Create a listener. `free` is called once on close to release the name."""
         self.endpoint = endpoint
         self.loop = asyncio.get_running_loop()
         self.context = copy_context()
@@ -74,7 +84,7 @@ class MemoryListener:
         self._closed = asyncio.Event()
 
     def accept(self, link: MemoryLink) -> None:
-        """Make the receiver of a link. If that fails, the client sees a reset."""
+        """Create the receiver for a new link. If that fails, the client sees a connection reset."""
         try:
             link.open(self._receiver)
         except Exception as error:
@@ -92,12 +102,12 @@ class MemoryListener:
 
 
 class MemoryLink(asyncio.Transport):
-    """One end of a link. Data for it wait in its inbox, which is the write buffer of the other end."""
+    """One end of an in-memory link. Its inbox of received data doubles as the peer's write buffer."""
 
     _peer: MemoryLink
 
     def __init__(self, loop: asyncio.AbstractEventLoop, endpoint: Endpoint, context: Context) -> None:
-        """Make one end. Its receiver runs in `context`, so that it does not see the context variables of the peer."""
+        """Create one end of a link. Its receiver runs in `context`, isolated from the peer's context variables."""
         super().__init__({"peername": endpoint.address, "sockname": endpoint.address})
         self.context = context
         self._loop = loop
@@ -117,7 +127,7 @@ class MemoryLink(asyncio.Transport):
         self._peer, peer._peer = peer, self
 
     def open(self, receiver: ReceiverFactory) -> None:
-        """Make the receiver and call its connection_made."""
+        """Create the receiver and call its `connection_made`."""
         self._receiver = receiver()
         self._receiver.connection_made(self)
 
@@ -138,7 +148,7 @@ class MemoryLink(asyncio.Transport):
             self.write(data)
 
     def get_write_buffer_size(self) -> int:
-        """The number of bytes that the peer has not taken yet."""
+        """Return the number of bytes that the peer has not read yet."""
         return self._peer._inbox_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
@@ -159,7 +169,7 @@ class MemoryLink(asyncio.Transport):
             self._tell(self._receiver.pause_writing)
 
     def _drained(self) -> None:
-        """The peer has taken data. Called in the peer's context."""
+        """Resume writing or finish closing after the peer has read data. Runs in the peer's context."""
         if self._writing_paused and self._peer._inbox_bytes <= self._low and not self._closing:
             self._writing_paused = False
             if self._receiver is not None:
@@ -180,12 +190,12 @@ class MemoryLink(asyncio.Transport):
         self._reading_paused = True
 
     def resume_reading(self) -> None:
-        """Continue to deliver data."""
+        """Resume delivering data."""
         self._reading_paused = False
         self._wake()
 
     def is_reading(self) -> bool:
-        """Whether data are delivered: not while paused or closing."""
+        """Return whether the link is delivering data, meaning that it is neither paused nor closing."""
         return not self._reading_paused and not self._closing
 
     def _take(self, data: bytes) -> None:
@@ -242,7 +252,7 @@ class MemoryLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- the end
 
     def is_closing(self) -> bool:
-        """Whether either end has closed the link."""
+        """Return whether either end has closed the link."""
         return self._closing
 
     def close(self) -> None:
@@ -252,7 +262,7 @@ class MemoryLink(asyncio.Transport):
         self._closing = True
         peer = self._peer
         if peer._closing:
-            peer._lose(None)  # it was waiting for this end to take its last data
+            peer._lose(None)  # the peer was waiting for this end to read its remaining data
         else:
             peer._no_more = True
             peer._wake()
@@ -264,13 +274,13 @@ class MemoryLink(asyncio.Transport):
         self._break(None)
 
     def fail(self, error: Exception, message: str) -> None:
-        """Report an error of a receiver like asyncio does, and break the link."""
+        """Report a receiver's exception to the event loop, as asyncio does, and abort the link."""
         self._report(error, message)
         self._break(error)
 
     def _break(self, error: Exception | None) -> None:
         self._lose(error)
-        self._peer._lose(ConnectionResetError(errno.ECONNRESET, "the peer broke the link"))
+        self._peer._lose(ConnectionResetError(errno.ECONNRESET, "connection reset by peer"))
 
     def _lose(self, error: Exception | None) -> None:
         self._closing = True

@@ -1,7 +1,4 @@
-"""Opens a link of any socket transport: with a timeout, translated errors, and a clean end when it is cancelled.
-
-Each transport passes a function that calls the loop.
-"""
+"""Connection setup shared by the socket transports: timeouts, error translation and cleanup on cancellation."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from rpcfw.transport.forks import close_on_fork
 from rpcfw.transport.link import Link, ReceiverFactory
 
 Dial = Callable[[Callable[[], asyncio.BufferedProtocol]], Awaitable[object]]
-"""Connects with a protocol factory, by `create_connection` or similar; once for each address it tries."""
+"""A function that connects with the given protocol factory, which it uses once for each address it tries."""
 
 
 async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFactory, dial: Dial) -> Link:
@@ -50,7 +47,7 @@ class _FirstConnection(asyncio.BufferedProtocol):
         self._receiver.connection_made(transport)
 
     def shut(self) -> None:
-        """Close the connection, and tell the receiver if the loop does not."""
+        """Abort the connection and notify the receiver if the event loop will not."""
         # If uvloop is cancelled between connection_made and the end of create_connection, it frees the handle without
         # calling connection_lost, and its transport does not report that it is closing.
         if self.link is not None and not self.link.is_closing():

@@ -1,4 +1,4 @@
-"""Explains why a file is not PEM, since OpenSSL's errors do not."""
+"""Diagnoses invalid PEM files, which OpenSSL's error messages do not explain."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _DER = b"\x30"
 
 
 def pem_problem(*paths: Path) -> str:
-    """What is wrong with the first of these files that is not PEM, and how to fix it; empty if nothing is found."""
+    """Describe the problem with the first file that is not valid PEM, or return an empty string if none is found."""
     for path in paths:
         data = path.read_bytes()
         text = pem_text(data)

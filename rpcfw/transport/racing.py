@@ -1,7 +1,7 @@
-"""Connects to the first address of a host that answers, so that a dead address only costs a quarter of a second.
+"""Races connections to a host's addresses, so that an unreachable address adds only 250 ms.
 
-Attempts start one after the other and continue in parallel (RFC 8305, "Happy Eyeballs"). asyncio's loop could do this
-itself, but uvloop and simulated loops cannot.
+Attempts are staggered and run in parallel (RFC 8305, "Happy Eyeballs"). asyncio supports this natively, but uvloop and
+the simulated loop do not.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Attempt = Callable[[str], Coroutine[Any, Any, None]]
 NEXT_ATTEMPT_S = 0.25
 """The "Connection Attempt Delay" that RFC 8305, section 8, recommends."""
 _UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""Errors as on a host without IPv6. The errors of other addresses are more useful."""
+"""Errors that are typical of a host without IPv6. Errors from other addresses are reported in preference."""
 
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
@@ -58,7 +58,7 @@ async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
 
 
 async def _addresses(host: str, port: int) -> Sequence[str]:
-    """The addresses of a host, alternating between IPv6 and IPv4, with the one that the system prefers first."""
+    """Resolve a host. The addresses alternate between IPv6 and IPv4, starting with the system's preference."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -1,6 +1,6 @@
-"""TCP, by the loop's own transports.
+"""TCP transport, built on the event loop's socket transports.
 
-asyncio and uvloop turn Nagle's algorithm off. SO_KEEPALIVE is not set, since connections have their own heartbeats.
+asyncio and uvloop disable Nagle's algorithm. SO_KEEPALIVE is not set, because connections send their own heartbeats.
 """
 
 from __future__ import annotations
@@ -32,30 +32,37 @@ _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class TcpTransport:
-    """Links over TCP, with IPv4 and IPv6."""
+    """A transport for ``tcp://`` endpoints over IPv4 and IPv6.
+
+    Example:
+        ```python
+        client = rpcfw.connect(url, transports={"tcp": TcpTransport(connect_timeout_s=10.0)})
+        ```
+    """
 
     def __init__(
         self, *, reuse_port: bool = False, backlog: int = 1024, connect_timeout_s: float = 3.0
     ) -> None:
-        """Set the options of all links.
+        """Configure the transport.
 
         Args:
-            reuse_port: let several processes listen on one port. The system distributes the links among them.
-            backlog: the number of links that may wait to be accepted.
-            connect_timeout_s: timeout of name lookup and connect together.
+            reuse_port: Allow several processes to listen on the same port. The kernel distributes connections among
+                them.
+            backlog: Maximum number of connections waiting to be accepted.
+            connect_timeout_s: Total timeout for resolving the host name and connecting.
         """
         self._reuse_port = reuse_port
         self._backlog = backlog
         self._connect_timeout_s = connect_timeout_s
 
     def sharing_ports(self) -> Self:
-        """A copy with `reuse_port`."""
+        """Return a copy of this transport with `reuse_port` enabled."""
         shared = copy.copy(self)
         shared._reuse_port = True
         return shared
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Open a link."""
+        """Connect to the first address of the host that responds. Raises RpcError if the connection fails."""
         loop = asyncio.get_running_loop()
 
         async def dial(factory: ReceiverFactory) -> None:
@@ -67,13 +74,13 @@ class TcpTransport:
         return await open_link(endpoint, self._connect_timeout_s, receiver, dial)
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept links on every address of the host."""
+        """Accept connections on every address that the endpoint's host resolves to."""
         return await ServerSockets(self._reuse_port, self._backlog).listen(endpoint, receiver)
 
 
 @dataclasses.dataclass(frozen=True)
 class ServerSockets:
-    """Makes listening TCP sockets, with or without TLS."""
+    """Creates listening TCP sockets, with or without TLS."""
 
     reuse_port: bool
     backlog: int
@@ -134,10 +141,10 @@ class ServerSockets:
 
 
 def addresses_to_listen_at(endpoint: Endpoint, found: Sequence[tuple[Any, ...]]) -> list[Address]:
-    """Convert the result of `getaddrinfo` for a host.
+    """Return the addresses to bind, given the result of `getaddrinfo`.
 
-    IPv4 comes first: once one address works, IPv6 ones may fail on a host without IPv6. ``[::]`` includes IPv4, unless
-    the endpoint has the label ``ipv6only=1``.
+    IPv4 addresses come first, so that failures on a host without IPv6 can be ignored once one address is bound.
+    ``[::]`` includes IPv4 unless the endpoint has the label ``ipv6only=1``.
     """
     addresses = [(int(family), tuple(address)) for family, *_, address in found]
     if endpoint.host == "::" and endpoint.labels.get(IPV6_ONLY) != "1":
@@ -146,8 +153,8 @@ def addresses_to_listen_at(endpoint: Endpoint, found: Sequence[tuple[Any, ...]])
 
 
 def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
-    """A listening socket for one address. An IPv6 socket leaves IPv4 to a separate one."""
-    # Links inherit the protocol, and asyncio only turns Nagle's algorithm off if that is TCP.
+    """Create an unbound TCP server socket. IPv6 sockets do not accept IPv4 connections."""
+    # Accepted sockets inherit the protocol, and asyncio disables Nagle's algorithm only for IPPROTO_TCP.
     made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if reuse_port:
@@ -158,7 +165,7 @@ def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
 
 
 def without_overlap(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
-    """The same endpoints, but ``[::]`` becomes IPv6 only if an IPv4 address with the same port is listed too."""
+    """Return the endpoints with ``[::]`` restricted to IPv6 if an IPv4 endpoint uses the same port."""
     ipv4 = {(endpoint.scheme, endpoint.port) for endpoint in endpoints if _is_ipv4(endpoint.host)}
     return [
         dataclasses.replace(endpoint, labels=MappingProxyType({**endpoint.labels, IPV6_ONLY: "1"}))

@@ -1,6 +1,6 @@
-"""TLS and mutual TLS over TCP, by the loop's own transports.
+"""TLS and mutual TLS over TCP, built on the event loop's transports.
 
-Clients always verify the server's name. `certificates` loads certificates and replaces changed ones.
+Clients always verify the server's host name. The `certificates` module loads and reloads certificate files.
 """
 
 from __future__ import annotations
@@ -26,10 +26,17 @@ _UNTRUSTED = frozenset({2, 18, 19, 20, 21})
 
 
 class TlsTransport:
-    """Links over TLS 1.2 or newer.
+    """A transport for ``tls://`` endpoints, using TLS 1.2 or later.
 
-    With TLS 1.3 a client is connected before the server has checked its certificate. A refusal then arrives as
-    connection_lost with an `ssl.SSLError`, which `rpcfw.transport.unreachable` describes.
+    With TLS 1.3, the client finishes connecting before the server has verified the client certificate. If the server
+    rejects it, the receiver's `connection_lost` is called with an `ssl.SSLError`. Pass that error to
+    `rpcfw.transport.unreachable` for a readable message.
+
+    Example:
+        ```python
+        tls = TlsTransport(TlsConfig(ca="ca.pem"))
+        client = rpcfw.connect("tls://shop.example:7443", transports={"tls": tls})
+        ```
     """
 
     def __init__(
@@ -41,15 +48,16 @@ class TlsTransport:
         connect_timeout_s: float = 3.0,
         handshake_timeout_s: float = 5.0,
     ) -> None:
-        """Set the options of all links.
+        """Configure the transport.
 
         Args:
-            config: certificates for all endpoints. The TLS labels of endpoints are then ignored, so a registry cannot
-                change whom to trust. None uses the labels of each endpoint.
-            reuse_port: let several processes listen on one port. The system distributes the links among them.
-            backlog: the number of links that may wait to be accepted.
-            connect_timeout_s: timeout of name lookup, connect and handshake together.
-            handshake_timeout_s: timeout of a client's handshake at a server.
+            config: TLS settings for all endpoints. They replace the certificate settings in endpoint URLs, so a
+                registry cannot change which certificates are trusted. If None, each endpoint's own settings are used.
+            reuse_port: Allow several processes to listen on the same port. The kernel distributes connections among
+                them.
+            backlog: Maximum number of connections waiting to be accepted.
+            connect_timeout_s: Total timeout for resolving the host name, connecting and completing the handshake.
+            handshake_timeout_s: How long a server waits for a client to complete the handshake.
         """
         self._config = config
         self._reuse_port = reuse_port
@@ -59,13 +67,13 @@ class TlsTransport:
         self._client_contexts: dict[TlsConfig, FollowingContext] = {}
 
     def sharing_ports(self) -> Self:
-        """A copy with `reuse_port`."""
+        """Return a copy of this transport with `reuse_port` enabled."""
         shared = copy.copy(self)
         shared._reuse_port = True
         return shared
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Open a link and verify the server."""
+        """Connect to an endpoint and verify the server's certificate. Raises RpcError if either step fails."""
         loop = asyncio.get_running_loop()
         try:
             config = self._config or TlsConfig.from_endpoint(endpoint)
@@ -90,9 +98,9 @@ class TlsTransport:
         return await open_link(endpoint, self._connect_timeout_s, receiver, dial)
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept links. connection_made is called after the handshake.
+        """Accept TLS connections. Each receiver's `connection_made` is called after the handshake.
 
-        The listener's endpoint lacks the labels that name files of this host.
+        The TLS labels are removed from the listener's endpoint, because they refer to local files.
         """
         config = self._config or TlsConfig.from_endpoint(endpoint)
         try:
@@ -104,18 +112,18 @@ class TlsTransport:
         return await sockets.listen(dataclasses.replace(endpoint, labels=MappingProxyType(public)), receiver)
 
     def _trust_check(self, verify_code: int) -> str | None:
-        """How to fix a certificate from an untrusted issuer; None for other errors."""
+        """Return the suggested fix for an untrusted issuer, or None for other verification errors."""
         if verify_code not in _UNTRUSTED:
             return None
         if self._config is not None:
-            return "give the root certificate that signed it with TlsConfig(ca=...), or --ca of a command"
+            return "specify the root certificate that signed it with TlsConfig(ca=...), or --ca on the command line"
         return (
-            "give the root certificate that signed it with ca= in its URL; if the address comes from a registry, "
-            'with --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or SSL_CERT_FILE of the environment'
+            "specify the root certificate that signed it with ca= in its URL; if the address comes from a registry, "
+            'with --ca, transports={"tls": TlsTransport(TlsConfig(ca=...))}, or the SSL_CERT_FILE environment variable'
         )
 
     def _client_context(self, config: TlsConfig) -> FollowingContext:
-        # One for each set of files, since loading the system's roots takes about 20 ms.
+        # Cache one context per set of files, because loading the system's root certificates takes about 20 ms.
         files = dataclasses.replace(config, server_hostname=None)
         context = self._client_contexts.get(files)
         if context is None:

@@ -1,4 +1,4 @@
-"""The TLS state of one connection, where that of Python's `ssl` needs help with alerts."""
+"""Subclasses of `ssl.SSLObject` that work around problems with TLS alerts."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ _log = get_logger("rpcfw.transport")
 
 
 class TlsObject(ssl.SSLObject):
-    """Keeps the errors of its connection from the others.
+    """An SSL object that prevents its errors from affecting other connections.
 
-    OpenSSL has one queue of errors for each thread. An alert that comes while a connection is being closed stays there,
-    and would end whichever connection reads next. Python empties the queue when it raises an error.
+    OpenSSL has one error queue per thread. An alert received during shutdown stays in the queue and would break the
+    next connection that reads. Python clears the queue when it raises an error, so `unwrap` provokes one.
     """
 
     def unwrap(self) -> None:
-        """End TLS in an orderly way."""
+        """Shut down TLS and clear OpenSSL's error queue."""
         super().unwrap()
         with contextlib.suppress(ssl.SSLError):
-            self.write(b"")  # fails, as TLS has ended
+            self.write(b"")  # fails because TLS is shut down
 
 
 class AlertingHandshake(TlsObject):
-    """A server's side of a handshake that sends the client the reason of a failure.
+    """A server-side SSL object that sends the client an alert when the handshake fails.
 
-    The loops close at once after a failure, before the alert is sent, so a client with a refused certificate would only
-    see a closed connection. Therefore the first failure asks for more input, which makes the loop send the alert. Then
-    the client closes, or the handshake times out. For a peer that does not speak TLS, OpenSSL makes no alert; it gets
-    the one for a wrong version, or it would wait.
+    Event loops close the socket before the alert is sent, so a client with a rejected certificate would only see a
+    closed connection. To avoid that, the first failure is raised as a request for more input, which makes the loop
+    flush the alert. The client then disconnects, or the handshake times out. OpenSSL creates no alert for a peer that
+    does not speak TLS, so that peer is sent a protocol version alert to keep it from waiting.
     """
 
     outgoing: ssl.MemoryBIO | None = None

@@ -1,6 +1,6 @@
-"""Unix sockets, by the loop's own transports.
+"""Unix domain socket transport, built on the event loop's transports.
 
-The file of a dead server is removed, and that of a running one is an error. asyncio would replace both.
+A stale socket file is removed, but the socket of a running server causes an error. asyncio would replace both.
 """
 
 from __future__ import annotations
@@ -22,29 +22,36 @@ from rpcfw.transport.listener import SocketListener
 from rpcfw.transport.opening import open_link
 
 MAX_PATH_BYTES = 107 if sys.platform == "linux" else 103
-"""The longest path of a socket file (unix(7): sun_path without the closing zero)."""
+"""Maximum length of a socket path: the size of sun_path without the terminating null byte. See unix(7)."""
 
 
 class UnixTransport:
-    """Links over Unix sockets between processes of one host."""
+    """A transport for ``unix://`` endpoints, which connects processes on the same host.
+
+    Example:
+        ```python
+        transports = {"unix": UnixTransport(mode=0o660)}
+        server = rpcfw.serve(Shop(), listen="unix:///run/shop.sock", transports=transports)
+        ```
+    """
 
     def __init__(
         self, *, mode: int | None = None, backlog: int = 1024, connect_timeout_s: float = 3.0
     ) -> None:
-        """Set the options of all links.
+        """Configure the transport.
 
         Args:
-            mode: permissions of the socket's file, such as 0o660; None uses the umask. They are set before the first
-                link can be made. The label ``mode=660`` (octal) of an endpoint has precedence.
-            backlog: the number of links that may wait to be accepted.
-            connect_timeout_s: timeout of a connect.
+            mode: Permissions of the socket file, such as 0o660, or None to use the umask. They are applied before any
+                client can connect. An octal ``mode=660`` in the endpoint URL takes precedence.
+            backlog: Maximum number of connections waiting to be accepted.
+            connect_timeout_s: Timeout for connecting.
         """
         self._mode = mode
         self._backlog = backlog
         self._connect_timeout_s = connect_timeout_s
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Open a link to the socket file."""
+        """Connect to the endpoint's socket file. Raises RpcError if the connection fails."""
         if too_long := _too_long(endpoint):
             raise RpcError(Code.INVALID_ARGUMENT, too_long, origin=Origin.LOCAL, executed=False)
         loop = asyncio.get_running_loop()
@@ -55,13 +62,13 @@ class UnixTransport:
             lambda factory: loop.create_unix_connection(factory, endpoint.path),
         )
         if not link.get_extra_info("peername"):
-            # With a full backlog, connecting gives EAGAIN on Unix sockets, which asyncio takes for success.
+            # Connecting to a Unix socket with a full backlog returns EAGAIN, which asyncio treats as success.
             link.abort()
             raise unreachable(endpoint, BlockingIOError(errno.EAGAIN, "the backlog is full"))
         return link
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Create the socket file and accept links. `Listener.close` removes the file."""
+        """Create the socket file and accept connections. Closing the listener removes the file."""
         if too_long := _too_long(endpoint):
             raise OSError(errno.ENAMETOOLONG, too_long)
         mode = _mode(endpoint, self._mode)
@@ -77,7 +84,7 @@ class UnixTransport:
         file: tuple[int, int] | None = None
         try:
             listening.bind(path)
-            # Until it listens, it refuses links, so nobody can connect before chmod.
+            # Connections are refused until listen() is called, so no client can connect before chmod.
             file = _file_at(path)
             if mode is not None:
                 os.chmod(path, mode)
@@ -92,7 +99,7 @@ class UnixTransport:
 
 
 async def _make_room(endpoint: Endpoint) -> None:
-    """Remove the file of a dead server. Raises OSError when the path is in use."""
+    """Remove a stale socket file. Raises OSError if the path is in use."""
     path = endpoint.path
     try:
         found = os.stat(path)
@@ -105,7 +112,7 @@ async def _make_room(endpoint: Endpoint) -> None:
     except OSError as error:
         raise unlistenable(endpoint, error) from error
     if not is_socket:
-        check = "what lies there is not a socket: choose another path, or move it away"
+        check = "the existing file is not a socket: choose another path, or remove the file"
         raise unlistenable(endpoint, FileExistsError(errno.EEXIST, "not a socket"), check)
     if not is_stale:
         raise unlistenable(endpoint, OSError(errno.EADDRINUSE, "a server listens there"))
@@ -125,8 +132,8 @@ def _too_long(endpoint: Endpoint) -> str | None:
     if size <= MAX_PATH_BYTES:
         return None
     return (
-        f"{endpoint.address}: the path of a Unix socket has at most {MAX_PATH_BYTES} bytes here, "
-        f"this one {size}; choose a shorter one, under /run or /tmp"
+        f"{endpoint.address}: a Unix socket path can have at most {MAX_PATH_BYTES} bytes, "
+        f"got {size}; choose a shorter path, for example under /run or /tmp"
     )
 
 

@@ -1,6 +1,6 @@
-"""Writes several buffers at once without copying them, and works around bugs of asyncio.
+"""Zero-copy writes of several buffers, with workarounds for asyncio bugs.
 
-Call `vectored_write` once for each link, and use the result in place of `Link.writelines`.
+Call `vectored_write` once per link, and use the result instead of `Link.writelines`.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ VectoredWrite = Callable[[Sequence[bytes | bytearray | memoryview]], None]
 
 
 def vectored_write(link: Link) -> VectoredWrite:
-    """A `writelines` for the link that behaves as `Link` describes.
+    """Return a function to use instead of `link.writelines` that works correctly on every event loop.
 
-    That of asyncio's sockets from Python 3.12.0 on (fixed in some later versions) never calls pause_writing, raises
-    TypeError after `close`, and loops forever on an empty buffer at the end.
+    In Python 3.12.0 and some later versions, asyncio's `writelines` never calls `pause_writing`, raises TypeError after
+    `close`, and loops forever if the last buffer is empty.
     """
     if type(link).__module__ == "asyncio.selector_events" and sys.version_info >= (3, 12):
         return _steady(cast(asyncio.Transport, link))

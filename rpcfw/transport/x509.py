@@ -1,6 +1,7 @@
-"""Reads dates and names from a certificate file. The standard library only has them for an accepted peer.
+"""Reads validity dates and names from a certificate file.
 
-It parses only the fields it needs (RFC 5280, section 4.1).
+The standard library exposes these only for a connected peer. Only the required fields are parsed (RFC 5280, section
+4.1).
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ _VERSION, _UTC_TIME = 0xA0, 0x17
 
 
 def invalid_now(certificate: Path) -> str | None:
-    """What is wrong with the dates of the first certificate in a PEM file; None if it is valid or cannot be parsed."""
+    """Return a message if the first certificate in a PEM file has expired or is not yet valid.
+
+    Returns None if the certificate is valid or cannot be parsed.
+    """
     now = datetime.datetime.now(datetime.UTC)
     try:
         _, validity, _ = _names_and_validity(certificate)
@@ -33,7 +37,7 @@ def invalid_now(certificate: Path) -> str | None:
 
 
 def is_own_root(certificate: Path) -> bool:
-    """Whether the first certificate in a PEM file is self-signed, so that peers need it as a root."""
+    """Return whether the first certificate in a PEM file is self-signed."""
     try:
         issuer, _, subject = _names_and_validity(certificate)
     except (OSError, ValueError, IndexError):
@@ -42,7 +46,7 @@ def is_own_root(certificate: Path) -> bool:
 
 
 def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
-    """Issuer, validity and subject. Raises OSError, ValueError or IndexError for a file without a certificate."""
+    """Return the issuer, validity and subject. Raises OSError, ValueError or IndexError for an invalid file."""
     text = pem_text(certificate.read_bytes())
     der = ssl.PEM_cert_to_DER_cert(text[text.index(_BEGIN) : text.index(_END) + len(_END)])
     _, whole, _ = _element(der)
@@ -59,7 +63,7 @@ def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
 
 
 def _element(data: bytes) -> tuple[int, bytes, bytes]:
-    """The first element of DER data: its tag, its content, and the data after it."""
+    """Parse the first DER element and return its tag, its content and the remaining data."""
     size, start = data[1], 2
     if size >= 0x80:
         start += size - 0x80
@@ -69,6 +73,6 @@ def _element(data: bytes) -> tuple[int, bytes, bytes]:
 
 def _time(tag: int, content: bytes) -> datetime.datetime:
     text = content.decode("ascii")
-    if tag == _UTC_TIME:  # it has two digits for the year, from 1950 to 2049
+    if tag == _UTC_TIME:  # UTCTime has a two-digit year, covering 1950 to 2049
         text = ("19" if text[:2] >= "50" else "20") + text
     return datetime.datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=datetime.UTC)

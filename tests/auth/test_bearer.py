@@ -158,7 +158,7 @@ async def test_a_token_is_used_for_its_lifetime_even_if_the_clock_is_wrong(
     ("result", "explanation"),
     [
         ({"access_token": "hunter2"}, "the function returned dict; return the token as str"),
-        ("hunter2\nmore", "not one line of text"),
+        ("hunter2\nmore", "single, non-empty line of text"),
         (Token("hunter2", 0), "expires_in_s must be a positive number"),
         (ConnectionRefusedError(errno.ECONNREFUSED, "hunter2"), "ConnectionRefusedError: Connection refused"),
         (ValueError("hunter2"), "ValueError: its message is logged to 'rpcfw.auth' at DEBUG level"),
@@ -211,7 +211,7 @@ async def test_all_calls_whose_token_is_refused_at_once_are_made_again_with_the_
 async def test_a_stream_that_is_refused_has_the_next_one_get_another_token():
     issued = iter(["token-that-was-revoked", ADA])
     async with served(static_login(), lambda: next(issued)) as stub:
-        with pytest.raises(rpcfw.RpcError, match="not known here"):
+        with pytest.raises(rpcfw.RpcError, match="invalid credentials"):
             await anext(stub.watch(1))
         assert [name async for name in stub.watch(2)] == ["ada", "ada"]
 
@@ -264,13 +264,15 @@ async def test_a_token_in_a_file_is_read_again_when_a_server_refuses_the_old_one
 
 
 async def test_a_missing_file_of_a_token_is_told(tmp_path: Path):
-    with pytest.raises(rpcfw.RpcError, match=r"no token to log in with: cannot read .*none: No such file"):
+    with pytest.raises(
+        rpcfw.RpcError, match=r"no bearer token is available: cannot read .*none: No such file"
+    ):
         await BearerToken(tmp_path / "none")(Server())(call())
 
 
 @pytest.mark.parametrize("token", ["", "two\nlines"])
 def test_what_is_no_token_is_refused_without_being_shown(token: str):
-    with pytest.raises(ValueError, match="not one line of text") as caught:
+    with pytest.raises(ValueError, match="single, non-empty line of text") as caught:
         BearerToken(token)
     assert "lines" not in str(caught.value)
 
@@ -295,5 +297,5 @@ async def test_a_plain_function_runs_in_a_thread_for_a_blocking_client_too():
 
 async def test_a_login_on_the_side_of_a_client_is_told(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR)
-    with pytest.raises(rpcfw.RpcError, match=r"a client logs in with middleware=\[BearerToken"):
+    with pytest.raises(rpcfw.RpcError, match=r"to authenticate a client, use middleware=\[BearerToken"):
         await Login(lambda call: None)(Server())(call())

@@ -92,7 +92,7 @@ WRONG = {
     "expired": (lambda: signed(exp=time.time() - 11), "has expired"),
     "never expires": (lambda: signed(exp=None), "lacks the claim 'exp'"),
     "not yet valid": (lambda: signed(nbf=time.time() + 60), "not valid yet"),
-    "endless": (lambda: signed(exp=1e999), "dates of the token"),
+    "endless": (lambda: signed(exp=1e999), "claims must be numbers"),
     "wrong key": (lambda: signed(OTHER), "not signed by a key"),
     "wrong audience": (lambda: signed(aud="billing"), "for another service"),
     "no audience": (lambda: signed(aud=None), "lacks the claim 'aud'"),
@@ -104,7 +104,7 @@ WRONG = {
         "not signed by a key",
     ),
     "another algorithm than the pinned one": (lambda: signed(ED, "EdDSA"), "not signed by a key"),
-    "no token at all": (lambda: "a.b.c", "no JSON Web Token"),
+    "no token at all": (lambda: "a.b.c", "not a valid JSON Web Token"),
 }
 ED = ed25519.Ed25519PrivateKey.generate()
 
@@ -138,7 +138,7 @@ async def test_a_secret_checks_tokens_but_never_beside_public_keys():
     tokens = JwtTokens(SECRET, algorithms=["HS256"], **RULES)
     assert checked(tokens, signed(SECRET, "HS256")).name == "ada"
     assert "not signed by a key" in await reason(tokens, signed(SECRET + "!", "HS256"))
-    with pytest.raises(ValueError, match="a public key could pass for a secret"):
+    with pytest.raises(ValueError, match="a public key to be used as a secret"):
         JwtTokens(pem(OURS), algorithms=["ES256", "HS256"], **RULES)
 
 

@@ -52,7 +52,7 @@ async def test_a_role_that_is_lacking_is_told_to_who_is_logged_in():
     async with served(static_login(), ADA) as ada, served(static_login(), BOB) as bob:
         assert await ada.refund() == "ada"
         with pytest.raises(
-            rpcfw.RpcError, match="wants the role 'admin' or 'support', which 'bob' does not"
+            rpcfw.RpcError, match="requires the role 'admin' or 'support', which 'bob' does not"
         ) as caught:
             await bob.refund()
     assert (caught.value.code, caught.value.executed) == (rpcfw.Code.PERMISSION_DENIED, False)
@@ -91,7 +91,7 @@ async def test_a_refusal_says_neither_the_token_nor_what_the_server_has(caplog: 
         with pytest.raises(rpcfw.RpcError) as caught:
             await stranger.get()
     told = str(caught.value) + caplog.text
-    assert "are not known here" in told
+    assert "invalid credentials" in told
     assert "token-of-nobody" not in told
     assert "Orders" not in str(caught.value)
 
@@ -156,14 +156,14 @@ async def test_a_login_for_some_methods_is_none_for_the_others():
 @pytest.mark.parametrize("owner", ["deployer", {"name": "deployer", "roles": []}])
 def test_tokens_without_a_principal_are_refused_where_they_are_given(owner: Any):
     with pytest.raises(
-        TypeError, match=f"a {type(owner).__name__} stands where a Principal belongs"
+        TypeError, match=f"expected a Principal as the value, got {type(owner).__name__}"
     ) as caught:
         StaticTokens({ADA: owner})
     assert ADA not in str(caught.value)
 
 
 def test_a_login_that_knows_nobody_is_refused():
-    with pytest.raises(TypeError, match=r"Login\(\) knows nobody"):
+    with pytest.raises(TypeError, match=r"Login\(\) requires at least one authenticator"):
         Login()
 
 

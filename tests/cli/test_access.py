@@ -46,9 +46,9 @@ def test_every_command_takes_a_server_and_a_registry_in_every_way(
         ),
         (["call", "127.0.0.1:7000", "A.b"], "'127.0.0.1:7000' is neither an endpoint nor a registry"),
         (["call", "127.0.0.1:7000", "A.b"], "write tcp://127.0.0.1:7000"),
-        (["call", "tcp://127.0.0.1:7000"], "name a method after it: tcp://127.0.0.1:7000 SERVICE.METHOD"),
-        (["describe", "A", "B"], "'A' is no URL"),
-        (["bench"], "no method is named; write one: SERVICE.METHOD"),
+        (["call", "tcp://127.0.0.1:7000"], "add a method after it: tcp://127.0.0.1:7000 SERVICE.METHOD"),
+        (["describe", "A", "B"], "'A' is not a URL"),
+        (["bench"], "missing method; expected: SERVICE.METHOD"),
     ],
 )
 def test_a_server_that_is_named_wrongly_is_told(rpcfw: Rpcfw, arguments: Sequence[str], said: str) -> None:
@@ -64,5 +64,5 @@ def test_when_nobody_is_at_the_default_it_is_said_how_to_name_another(
     monkeypatch.setattr("rpcfw._cli.access.DEFAULT_ENDPOINT", nobody)
     done = rpcfw("list")
     assert done.code == 3
-    assert done.err.endswith("; name a server with -e URL\n")
+    assert done.err.endswith("; specify a server with -e URL\n")
     assert "was named" not in rpcfw("list", nobody).err

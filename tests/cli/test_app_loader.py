@@ -216,24 +216,27 @@ async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is
 @pytest.mark.parametrize(
     ("target", "said"),
     [
-        ("targets", "Fulfils and Needy of targets both serve 'a.Contract'; name one of them: targets:Needy"),
+        (
+            "targets",
+            "Fulfils and Needy of targets both serve 'a.Contract'; choose one of them: targets:Needy",
+        ),
         ("targets:Nothing", "targets has no 'Nothing'; its services are Fulfils, Alone, Needy"),
         (
             "targets:Needy",
-            "targets:Needy cannot be made without arguments: missing a required argument: 'database'",
+            "targets:Needy cannot be instantiated without arguments: missing a required argument: 'database'",
         ),
         ("targets:needy", "targets:needy cannot be called without arguments"),
-        ("targets:Contract", "targets:Contract is an interface; name a class that implements it"),
+        ("targets:Contract", "targets:Contract is an interface; specify a class that implements it"),
         ("targets:Abstract", "targets:Abstract is an interface"),
-        ("targets:Plain", "targets:Plain cannot be served; name a class decorated with @rpcfw.service"),
+        ("targets:Plain", "targets:Plain cannot be served; specify a class decorated with @rpcfw.service"),
         ("contract", "contract defines no class to serve"),
         ("nowhere", "no module named 'nowhere'"),
         ("nowhere.py", "no file"),
-        ("", "'' names no module"),
-        ("two.py", "two has 2 servers, one and other; name one of them: two:one"),
+        ("", "'' is not a module or file name"),
+        ("two.py", "two has 2 servers, one and other; choose one of them: two:one"),
         ("broken.py", "broken.py:2: ZeroDivisionError: division by zero"),
         ("needs.py", "needs.py:1: ModuleNotFoundError: No module named 'not_installed_at_all'"),
-        ("json.py", "json is the name of"),
+        ("json.py", "the name json conflicts with"),
     ],
 )
 async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target: str, said: str) -> None:
@@ -335,7 +338,7 @@ async def test_what_is_served_is_entered_once(tmp_path: Path, thing: str, expect
     ("thing", "fix"),
     [
         ("undecorated", "undecorated lacks a decorator: put @contextlib.asynccontextmanager above it"),
-        ("plain", "plain is no async context manager: make it async def"),
+        ("plain", "plain is not an async context manager: define it with async def"),
     ],
 )
 async def test_what_is_no_async_context_manager_yet_is_told_how_to_become_one(

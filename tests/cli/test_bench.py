@@ -324,7 +324,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
     [
         (["shop.Counter.ad", "[1]"], 4, "shop.Counter has no method 'ad'; it has add, made"),
         (["shp.Counter.add", "[1]"], 4, "no service 'shp.Counter' at this server; it serves shop.Counter"),
-        (["shop.Counter", "[1]"], 2, "name a method too: add, made"),
+        (["shop.Counter", "[1]"], 2, "specify one of its methods: add, made"),
         (["shop.Counter.add"], 2, "'first' is missing; the method is add(first: int, second: int = 0)"),
         (["shop.Counter.add", "first=x"], 2, "first='x' is not int"),
         (
@@ -333,7 +333,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
             "'[1, 2, 3]' has 3 arguments, too many; the method is add(first",
         ),
         (["shop.Counter.add", "[1"], 2, "'[1' is not JSON"),
-        (["shop.Counter.add", "[1]", "--args", "{}"], 2, "--args and '[1]' both give the arguments"),
+        (["shop.Counter.add", "[1]", "--args", "{}"], 2, "--args and '[1]' both provide the arguments"),
         (["shop.Counter.add", '["x"]'], 4, "INVALID_ARGUMENT: shop.Counter/add: first: expected `int`"),
         (["shop.Counter.add", '["x"]', "--processes", "2"], 4, "INVALID_ARGUMENT: shop.Counter/add: first"),
         (
@@ -344,11 +344,19 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
         (
             ["shop.Counter.add", "[1]", "--interface", "counter:Sale"],
             2,
-            "'counter:Sale' is no class decorated",
+            "'counter:Sale' is not a class decorated",
         ),
-        (["shop.Counter.add", "[1]", "--interface", "Counter"], 2, "write module:Class"),
-        (["rpcfw.Health.check", "--interface", "counter:Counter"], 2, "name the class of rpcfw.Health"),
-        (["shop.Counter.total"], 2, "takes a stream, and rpcfw bench sends none; it can call add, made"),
+        (["shop.Counter.add", "[1]", "--interface", "Counter"], 2, "use module:Class"),
+        (
+            ["rpcfw.Health.check", "--interface", "counter:Counter"],
+            2,
+            "specify the interface of rpcfw.Health",
+        ),
+        (
+            ["shop.Counter.total"],
+            2,
+            "takes a stream, which rpcfw bench does not support; it can call add, made",
+        ),
         (["shop.Counter.tell", "what=x"], 2, "is one-way: without a reply"),
         (["shop.Counter.add", "[1]", "-m", "x"], 2, "--metadata 'x' is not key=value"),
         (["shop.Counter.add", "[1]", "-p", "9", "-n", "8"], 2, "--processes 9 is more than --in-flight 8"),
@@ -436,7 +444,7 @@ def test_a_client_that_used_up_its_processor_is_told_to_be_the_limit(
 ) -> None:
     report = reported(Plan(in_flight), lambda results: setattr(results, "cpu_s", cpu_s), processes)
     assert report.as_data()["client_was_the_limit"] is limit
-    assert (f"The client itself was the limit: the server may be faster; try --processes {2 * processes}."
+    assert (f"The client was the bottleneck: the server may be faster; try --processes {2 * processes}."
             in report.as_text()) is limit  # fmt: skip
 
 
@@ -457,7 +465,7 @@ def test_a_client_that_is_behind_its_schedule_is_told_to_be_the_limit(late: int,
 
     report = reported(Plan(10_000, rate=50), change)
     assert report.as_data()["client_was_the_limit"] is limit
-    assert ("did not keep the schedule" in report.as_text()) is limit
+    assert ("fell behind schedule" in report.as_text()) is limit
     assert "began late" in report.as_text()
 
 

@@ -172,7 +172,7 @@ def test_items_and_messages_come_from_files(at_shop: Rpcfw, folder: Path) -> Non
     wrong = at_shop("call", "shop.Orders.place", "item=@item.json")
     assert wrong.code == 2
     assert "item=@item.json: the file is not JSON: line 1" in wrong.err
-    assert "name a file after the @" in at_shop("call", "shop.Orders.upload", "items=@nowhere").err
+    assert "@ must be followed by a file path" in at_shop("call", "shop.Orders.upload", "items=@nowhere").err
 
 
 def test_bytes_stream_as_they_are_from_a_file(at_shop: Rpcfw, folder: Path) -> None:
@@ -243,13 +243,13 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         ),
         (["shop.Orders.place", "item=x"], "item='x' is not JSON; write Item as item='{\"sku\": ..."),
         (["shop.Orders.back", "data=base64:?"], "is not base64"),
-        (["shop.Orders.back", "data=@nowhere"], "name a file after the @"),
-        (["shop.Orders.get", "--args", "[]"], "--args is '[]'; give a JSON object"),
+        (["shop.Orders.back", "data=@nowhere"], "@ must be followed by a file path"),
+        (["shop.Orders.get", "--args", "[]"], "--args is '[]'; expected a JSON object"),
         (["shop.Orders.get", '[7, "red", 1]'], "has 3 arguments, too many; the method is get(order_id: int"),
         (["shop.Orders.get", '{"order": 7}'], "no parameter 'order'"),
         (["shop.Orders.get", "[7"], "'[7' is not JSON"),
         (["shop.Orders.get", "[7]", "color=red"], "'[7]' is not key=value"),
-        (["shop.Orders.get", "[7]", "--args", "{}"], "--args and '[7]' both give the arguments"),
+        (["shop.Orders.get", "[7]", "--args", "{}"], "--args and '[7]' both provide the arguments"),
         (["shop.Orders.place", 'item={"sku": "x", "sku": "y"}'], "'sku' appears twice; keep one of them"),
         (["shop.Orders.place", "item={“sku”: 1}"], '“ is a typographic quote, write "'),
         (["shop.Orders.get", "--args", '{"order_id": 1, "order_id": 2}'], "'order_id' appears twice"),
@@ -259,7 +259,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         ),
         (["shop.Orders.nothing", "-m", "a=\udcfc"], "--metadata a=... is not UTF-8"),
         (["shop.Orders.nothing", "-m", "x"], "--metadata 'x' is not key=value"),
-        (["shop.Orders"], "name a method too: get, place"),
+        (["shop.Orders"], "specify one of its methods: get, place"),
         (
             ["shop.Orders.get", "-e", "127.0.0.1:7000"],
             "is neither an endpoint nor a registry: start it with one of tcp://",

@@ -87,7 +87,7 @@ def test_a_command_line_to_copy_has_the_file_of_the_token_and_no_secret(
     [
         (["-m", "authorization: Bearer sesame"], "--metadata 'authoriz...' is not key=value"),
         (["-m", "authorization=@nowhere"], "--metadata authorization=@nowhere: there is no such file"),
-        (["--token-file", "empty"], "--token-file empty is empty; it should hold a token"),
+        (["--token-file", "empty"], "--token-file empty is empty; it must contain only a token"),
         (["--token-file", "two"], "--token-file two has several words"),
     ],
 )

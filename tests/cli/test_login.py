@@ -61,7 +61,7 @@ def test_a_command_works_with_a_token_and_is_told_without_one(
     arguments = [*command.split(), "-e", guarded]
     refused = rpcfw(*arguments)
     assert (refused.code, refused.out) == (4, "")
-    assert "wants a login" in refused.err
+    assert "authentication required" in refused.err
     assert "--token-file" in refused.err
     done = rpcfw(*arguments, RPCFW_TOKEN=TOKEN)
     assert (done.code, COMMANDS[command] in done.out) == (0, True), done.err
@@ -70,7 +70,7 @@ def test_a_command_works_with_a_token_and_is_told_without_one(
 def test_a_command_says_why_a_public_method_needs_a_token(rpcfw: Rpcfw, guarded: str) -> None:
     refused = rpcfw("call", "shop.Users.greeting", "-e", guarded)
     assert refused.code == 4
-    assert "public methods need a login here too" in refused.err
+    assert "credentials are needed even for public methods" in refused.err
 
 
 def test_heartbeats_say_how_a_server_is_without_a_token(rpcfw: Rpcfw, guarded: str) -> None:

@@ -22,7 +22,7 @@ def test_the_help_of_every_command_has_examples_and_exit_codes(rpcfw: Rpcfw, com
     done = rpcfw(command, "--help")
     assert done.code == 0
     assert re.search(rf"\nExamples:\n  rpcfw {command}\b", done.out)
-    assert "Exit codes: 0 done, 1 failed" in done.out
+    assert "Exit codes: 0 success, 1 failure" in done.out
 
 
 def _typed_names() -> list[tuple[list[str], list[str]]]:

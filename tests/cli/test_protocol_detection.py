@@ -79,7 +79,7 @@ async def test_a_server_of_another_protocol_is_told_by_its_name(
         told = await problem_at(f"tcp://{where}")
     assert (
         told
-        == f"no connection to tcp://{where}: it speaks {protocol}, not rpcfw; give the address that `rpcfw run` printed"
+        == f"no connection to tcp://{where}: it speaks {protocol}, not rpcfw; use the address that `rpcfw run` printed"
     )
 
 
@@ -205,7 +205,7 @@ async def test_a_silent_server_is_told_soon_and_waited_for(
     async with answering() as where:
         async with TargetServers(Access(f"tcp://{where}")):
             assert capsys.readouterr().err == (
-                f"tcp://{where} does not answer yet: it is busy, far away, or no rpcfw server; waiting\n"
+                f"tcp://{where} has not answered yet: it may be busy, slow to reach, or not an rpcfw server; waiting\n"
             )
         async with TargetServers(Access(f"tcp://{where}"), tells=False):
             assert capsys.readouterr().err == ""

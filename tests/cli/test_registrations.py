@@ -130,7 +130,7 @@ def test_a_wildcard_address_is_not_listed_but_what_is_advertised_is(
     everywhere = ("--listen", "tcp://0.0.0.0:0", "--register", f"folder://{listed}", *workers)
     refused = start("run", "shop.py", *everywhere)
     assert refused.code() == 2
-    assert "say where this server is with --advertise tcp://HOST:" in refused.text
+    assert "set the server's address with --advertise tcp://HOST:" in refused.text
     assert "serving" not in refused.text
     running = start("run", "shop.py", *everywhere, "--advertise", "tcp://shop.test:7000?zone=b")
     running.wait_for("registered at")
@@ -157,9 +157,9 @@ def test_a_registry_that_takes_no_registrations_ends_it_with_the_reason(
         (["--register", "tcp://127.0.0.1:7000"], "tcp:// is the address of a single server"),
         (["--register", "static://127.0.0.1:1", "--label", "zone"], "--label 'zone' is not key=value"),
         (["--register", "static://127.0.0.1:1", "--advertise", "here"], "'here' is not an endpoint"),
-        (["--weight", "3"], "--weight is about registration: name a registry with --register URL"),
-        (["--advertise", "tcp://127.0.0.1:1"], "--advertise is about registration"),
-        (["--label", "zone=a"], "--label is about registration"),
+        (["--weight", "3"], "--weight requires a registry: add --register URL"),
+        (["--advertise", "tcp://127.0.0.1:1"], "--advertise requires a registry"),
+        (["--label", "zone=a"], "--label requires a registry"),
         (["--probes", "8080"], "--probes '8080' is not a host and a port"),
     ],
 )

@@ -48,9 +48,9 @@ def test_a_change_starts_the_server_again_and_a_mistake_is_waited_out(
     module.write_text("from shop import Orders\nimport config\nclass Mine(Orders): ...\n")
     running = start("run", "app.py", "--reload", "--listen", "tcp://127.0.0.1:0")
     running.wait_for("No module named 'config'")
-    running.wait_for("starts again when a file changes")
+    running.wait_for("will restart when a file changes")
     (folder / "config.py").write_text("")
-    running.wait_for("config.py changed: starting again")
+    running.wait_for("config.py changed: restarting")
     endpoint, pid = running.serving()
     module.write_text("class Mine(\n")
     running.wait_for("'(' was never closed")
@@ -64,4 +64,4 @@ def test_a_change_starts_the_server_again_and_a_mistake_is_waited_out(
 
 def test_reload_is_for_one_process(rpcfw: Rpcfw) -> None:
     done = rpcfw("run", "shop.py", "--reload", "--workers", "2")
-    assert (done.code, "leave out --workers" in done.err) == (2, True)
+    assert (done.code, "cannot be combined with --workers" in done.err) == (2, True)

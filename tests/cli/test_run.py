@@ -85,7 +85,7 @@ def test_a_taken_port_is_told_with_the_fix(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         running = start("run", "shop.py", "--listen", f"tcp://127.0.0.1:{taken.getsockname()[1]}")
         assert running.code() == 1
-    assert "address already in use; another server has it: stop that one" in running.text
+    assert "address already in use; stop the server that is using it" in running.text
     assert "Traceback" not in running.text
 
 
@@ -126,7 +126,7 @@ async def test_a_second_signal_ends_at_once(start: Start, number: signal.Signals
     await asyncio.to_thread(running.wait_for, "draining 1 call")
     await asyncio.to_thread(running.insist, number)
     assert await asyncio.to_thread(running.code) == code
-    assert "again: ending at once, 1 call cut off" in running.text
+    assert "again: exiting immediately, 1 call aborted" in running.text
     with pytest.raises(rpcfw.RpcError) as caught:
         await call
     assert caught.value.code is rpcfw.Code.UNAVAILABLE

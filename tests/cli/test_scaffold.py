@@ -39,7 +39,7 @@ def test_a_new_project_serves_answers_and_passes_its_tests(rpcfw: Rpcfw, start: 
         "Hello, Ada!",
         "Hello, Grace!",
         "Hello, Barbara!",
-        "no tlh; there are en, fr, zh",
+        "unknown language tlh; choose from en, fr, zh",
     ]
     assert python(project, "client.py").splitlines() == expected
     assert (
@@ -53,7 +53,7 @@ def test_nothing_is_overwritten(rpcfw: Rpcfw, folder: Path) -> None:
     (folder / "taken" / "mine.txt").write_text("mine")
     done = rpcfw("new", "taken")
     assert done.code == 2
-    assert "is there already; nothing was written" in done.err
+    assert "already exists; nothing was written" in done.err
     assert [path.name for path in (folder / "taken").iterdir()] == ["mine.txt"]
 
 
@@ -62,5 +62,5 @@ def test_a_name_that_cannot_name_a_project_is_refused(rpcfw: Rpcfw, folder: Path
     before = sorted(folder.iterdir())
     done = rpcfw("new", name)
     assert done.code == 2
-    assert "cannot name a project" in done.err
+    assert "is not a valid project name" in done.err
     assert sorted(folder.iterdir()) == before

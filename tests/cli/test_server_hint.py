@@ -56,7 +56,7 @@ async def test_the_call_that_a_server_prints_has_a_token_where_callers_log_in_by
 
 
 async def test_a_server_with_middleware_of_its_own_says_how_to_log_in_if_that_wants_it() -> None:
-    how = "\nif the middleware wants a login, add --token-file FILE or -m KEY=VALUE"
+    how = "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"
     for middleware, note in (
         ([own], how),
         ([only_for(Users, own)], how),

@@ -240,7 +240,7 @@ def test_a_registry_that_cannot_be_asked_is_told(rpcfw: Rpcfw, shop: str, listed
     assert "there is no folder" in away.err
     unnamed = rpcfw("services", "-r", f"static://{shop.removeprefix('tcp://')}")
     assert unnamed.code == 2
-    assert "name those you mean: rpcfw services SERVICE --registry URL" in unnamed.err
+    assert "specify them by name: rpcfw services SERVICE --registry URL" in unnamed.err
     named = rpcfw("services", "shop.Orders", "-r", f"static://{shop.removeprefix('tcp://')}")
     assert "SERVING" in named.out
 
@@ -249,7 +249,7 @@ def test_a_registry_that_cannot_be_asked_is_told(rpcfw: Rpcfw, shop: str, listed
 def test_a_watch_of_a_registry_that_is_away_says_so_and_not_that_nobody_is_there(start: Start) -> None:
     for names in ([], ["shop.Orders"]):
         running = start("services", *names, "--registry", "rpcfw://127.0.0.1:1", "--watch")
-        line = running.wait_for("cannot be asked: ")
+        line = running.wait_for("is unavailable: ")
         assert "the registry rpcfw://127.0.0.1:1 cannot be reached: connection refused; is rpcfw" in line
         assert "is registered" not in running.text
 

@@ -147,9 +147,9 @@ def test_a_replay_as_json_is_the_outcome_with_the_timeline_if_asked(rpcfw: Rpcfw
     [
         (["cluster.py:nothing"], "cluster.py has no 'nothing'; it has cluster.py:passes"),
         (["cluster.py:nothing", "--seed", "1"], "cluster.py has no 'nothing'"),
-        (["cluster.py:passes", "--trace"], "say which with --seed SEED"),
-        (["cluster.py:passes", "--html", "x.html"], "--html is about one run"),
-        (["cluster.py:passes", "--seed", "1", "--seeds", "5"], "leave out --seeds"),
+        (["cluster.py:passes", "--trace"], "requires --seed SEED"),
+        (["cluster.py:passes", "--html", "x.html"], "--html applies to a single run"),
+        (["cluster.py:passes", "--seed", "1", "--seeds", "5"], "cannot be combined with --seeds"),
         (["cluster.py:passes", "--seeds", "0"], "--seeds"),
     ],
 )
@@ -186,7 +186,7 @@ def test_the_help_has_examples_and_exit_codes(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "--help")
     assert done.code == 0
     assert re.search(r"\nExamples:\n  rpcfw sim run ", done.out)
-    assert "Exit codes: 0 done, 1 failed" in done.out
+    assert "Exit codes: 0 success, 1 failure" in done.out
     assert "\n  run " in rpcfw("sim", "--help").out
 
 

@@ -66,7 +66,7 @@ def test_services_of_a_registry_are_listed_and_described_by_their_servers(
     stock, orders = at_list("list", "--timeout", "1").out.splitlines()[-1:-3:-1]
     assert orders.split()[:4] == ["shop.Orders", "2.1", "17", "Takes"]
     assert stock.startswith("shop.Stock")
-    assert "no server of it can be asked: " in stock
+    assert "none of its servers could be queried: " in stock
     assert [service["name"] for service in json.loads(at_list("list", "--json").out)] == [
         "shop.Orders",
         "shop.Stock",
@@ -157,7 +157,7 @@ def test_files_for_tls_that_cannot_be_used_exit_with_2(rpcfw: Rpcfw, tmp_path: P
     done = rpcfw("list", "--ca", str(nothing))
     assert done.code == 2
     assert f"cannot use roots {nothing}" in done.err
-    assert "give --cert as well" in rpcfw("list", "--key", str(nothing)).err
+    assert "--key requires --cert" in rpcfw("list", "--key", str(nothing)).err
 
 
 def test_why_tells_on_stderr_who_decided_what(at_list: Rpcfw, shop: str) -> None:
@@ -181,7 +181,7 @@ def test_why_is_told_of_a_call_that_fails_as_well(at_list: Rpcfw, shop: str) -> 
 
 def test_why_of_a_call_to_one_endpoint_is_that_there_was_nothing_to_decide(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.nothing", "--why")
-    assert done.err == "there was nothing to decide: the call had only one endpoint\n"
+    assert done.err == "no routing decisions were made: the call had only one endpoint\n"
     assert at_shop("call", "shop.Orders.nothing", "--why", "--json").err == "[]\n"
 
 

@@ -89,7 +89,7 @@ def test_a_second_signal_ends_workers_that_still_drain_and_closes_what_they_have
     running.wait_for("SIGTERM: draining")
     running.insist(signal.SIGTERM)
     assert running.code() == 143
-    assert "SIGTERM again: ending" in running.text
+    assert "SIGTERM again: stopping" in running.text
     assert running.text.count("closed") == 2
     assert caller.code() == 3
 
@@ -133,7 +133,7 @@ async def test_a_supervisor_says_when_a_worker_hangs_and_is_not_ready_meanwhile(
         assert (Check("service Shop", "") not in probes.ready()) is hangs
         lines.put_nowait(b"")
     await asyncio.sleep(0.5)
-    assert "goes on" in capsys.readouterr().err
+    assert "is responding again" in capsys.readouterr().err
     assert Check("service Shop", "") in probes.ready()
     running.cancel()
     await asyncio.wait([running])
@@ -192,7 +192,7 @@ def test_a_stopped_worker_is_named_and_no_other(start: Start) -> None:
         assert f"(pid {stopped})" in running.wait_for("has hung")
     finally:
         os.kill(stopped, signal.SIGCONT)
-    running.wait_for("goes on")
+    running.wait_for("is responding again")
     assert running.text.count("has hung") == 1
 
 
@@ -212,7 +212,7 @@ async def test_a_supervisor_gives_up_when_no_worker_can_start_any_more(
     async with asyncio.timeout(60):
         assert await supervisor.run(signals) == 1
     assert len(started) == 1 + MAX_FAILED_STARTS
-    assert "ended with exit code 1 before it served; stopping" in capsys.readouterr().err
+    assert "ended with exit code 1 during startup; stopping" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -222,7 +222,7 @@ def test_workers_end_when_their_supervisor_is_killed(start: Start) -> None:
     running.signal(signal.SIGKILL)
     assert running.code() == -signal.SIGKILL  # after the end of all who share its output
     for pid in pids:
-        assert f"the supervisor is gone: worker {pid} drains and ends" in running.text
+        assert f"the supervisor is gone: worker {pid} is shutting down" in running.text
 
 
 @pytest.mark.slow
@@ -251,7 +251,7 @@ def test_a_target_that_cannot_be_served_ends_the_supervisor_with_its_code(folder
     running = start("run", "broken.py", *FREE_PORT, "--workers", "2")
     assert running.code() == 1
     assert "broken.py:1: RuntimeError: no database" in running.text
-    assert "ended with exit code 1 before it served; stopping" in running.text
+    assert "ended with exit code 1 during startup; stopping" in running.text
 
 
 @pytest.mark.parametrize("endpoint", ["unix:///run/shop.sock", "udp://127.0.0.1:0", "mem://shop"])

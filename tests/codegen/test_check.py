@@ -154,7 +154,7 @@ def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
         ("empty", "^empty: empty declares no interface"),
         ("twice", "^twice: twice: a.Orders and b.Orders both declare the service 'shop.Orders'"),
         ("wrong", r"^wrong: Bad\.get, parameter 'x': the annotation is missing"),
-        ("exits.py", "^exits.py: reading it ended with exit code 7"),
+        ("exits.py", "^exits.py: loading failed with exit code 7"),
     ],
 )
 @pytest.mark.slow

@@ -394,7 +394,7 @@ def test_an_interface_inside_a_function_is_refused_with_its_name(project: Projec
                 class X(Protocol):
                     async def get(self) -> int: ...
             """,
-            "A.X and B.X would both give a class XStub",
+            "A.X and B.X would both generate a class XStub",
         ),
     ],
 )
@@ -419,10 +419,10 @@ def test_a_wrong_declaration_is_told_in_its_own_words(project: Project) -> None:
         ("shop.nowhere", "stubs", "no module named 'shop.nowhere'"),
         ("shop/nowhere.py", "stubs", "no file or folder 'shop/nowhere.py'"),
         ("a-b", "stubs", "'a-b' is neither a module's name"),
-        ("shop", "shop", "holds the interfaces themselves; .*such as .*shop/stubs"),
-        ("shop.contract", "shop", "holds the interfaces themselves"),
-        ("shop", ".", "holds the interfaces themselves"),
-        ("shop", "gen-stubs", "no package can be named 'gen-stubs'"),
+        ("shop", "shop", "contains the interfaces themselves; .*such as .*shop/stubs"),
+        ("shop.contract", "shop", "contains the interfaces themselves"),
+        ("shop", ".", "contains the interfaces themselves"),
+        ("shop", "gen-stubs", "'gen-stubs' is not a valid package name"),
     ],
 )
 def test_targets_and_folders_that_cannot_be_are_refused(

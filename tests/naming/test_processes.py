@@ -181,7 +181,7 @@ async def test_a_signal_ends_the_command_although_somebody_watches(number: signa
         (("--listen", "http://127.0.0.1:7400"), "is not an endpoint"),
         (("--lease", "0"), "'--lease': '0'"),
         (("--peers", "127.0.0.1:7400"), "--peers needs --data FOLDER"),
-        (("--data", "x"), "--data is for a registry with --peers"),
+        (("--data", "x"), "--data requires --peers"),
     ],
 )
 def test_wrong_usage_exits_with_2(arguments: tuple[str, ...], why: str) -> None:

@@ -425,7 +425,7 @@ def test_members_log_in_and_users_are_kept_from_what_members_say():
         cluster = Cluster(simulation, middleware=[login], connect=connect)
         async with rpcfw.connect(*cluster.addresses, middleware=[BearerToken("of ada")]) as client:
             assert await client.stub(WordService).add("a") == 1
-            with pytest.raises(rpcfw.RpcError, match="wants the role 'member', which 'ada' does not have"):
+            with pytest.raises(rpcfw.RpcError, match="requires the role 'member', which 'ada' does not have"):
                 await client.stub(Peer).timeout_now(TimeoutNow(1, "tcp://n1:7000"))
 
     simulate(scenario)

@@ -84,7 +84,7 @@ async def test_a_datagram_arrives_whole_and_is_answered(host: str, post: Post) -
 
 async def test_a_datagram_too_long_is_refused_before_it_is_sent(post: Post) -> None:
     listener, link = await post.listen(), await post.connect()
-    said = rf"{listener.endpoint.address}: a datagram carries at most 65507 bytes, this has 65508; .* tcp://"
+    said = rf"{listener.endpoint.address}: a datagram carries at most 65507 bytes, got 65508; .* tcp://"
     with pytest.raises(RpcError, match=said) as caught:
         link.send(bytes(MAX_DATAGRAM_BYTES + 1))
     assert (caught.value.code, caught.value.executed) == (Code.INVALID_ARGUMENT, False)
@@ -108,7 +108,7 @@ async def test_a_datagram_to_nobody_is_told_as_an_error_later(post: Post) -> Non
 )
 async def test_a_used_port_says_so(post: Post) -> None:
     listener = await post.listen()
-    said = f"cannot listen on {listener.endpoint.address}: address already in use; another server has it"
+    said = f"cannot listen on {listener.endpoint.address}: address already in use; stop the server that is using it"
     with pytest.raises(OSError, match=said) as caught:
         await DatagramTransport().listen(listener.endpoint, Mailbox)
     assert caught.value.errno == errno.EADDRINUSE

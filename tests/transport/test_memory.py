@@ -20,7 +20,9 @@ async def test_names_belong_to_the_transport_object(meet: Meet) -> None:
     here, there = MemoryTransport(), MemoryTransport()
     await meet(here, "mem://shop").listen()
     await meet(there, "mem://shop").listen()
-    with pytest.raises(RpcError, match="mem://shop: connection refused; listen first, and through the same"):
+    with pytest.raises(
+        RpcError, match="mem://shop: connection refused; start the server first, and use the same"
+    ):
         await MemoryTransport().connect(SHOP, Recorder)
 
 

@@ -187,7 +187,7 @@ async def test_links_are_accepted_again_once_there_are_descriptors(
     assert await server.until_received(1) == b"x"
     assert not refusals
     assert caplog.messages == [
-        "cannot accept clients: Too many open files; raise `ulimit -n`, or have fewer clients"
+        "cannot accept clients: Too many open files; raise `ulimit -n`, or reduce the number of clients"
     ]
     accepting.close()
     link_of(client).close()
@@ -207,7 +207,7 @@ async def test_processes_may_share_a_port_when_both_ask_for_it(meet: Meet) -> No
     second = await transport.listen(endpoint, Recorder)
     assert second.endpoint.port == endpoint.port
     second.close()
-    with pytest.raises(OSError, match="address already in use; another server has it"):
+    with pytest.raises(OSError, match="address already in use; stop the server that is using it"):
         await TcpTransport().listen(endpoint, Recorder)
 
 
@@ -241,7 +241,7 @@ async def test_a_refused_connect_says_what_to_do() -> None:
     listener.close()
     await listener.wait_closed()
     address = listener.endpoint.address
-    said = f"cannot connect to {address}: connection refused; check that the server runs and listens exactly"
+    said = f"cannot connect to {address}: connection refused; check that the server is running and listening"
     with pytest.raises(RpcError, match=said):
         await TcpTransport().connect(listener.endpoint, Recorder)
 

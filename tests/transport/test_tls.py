@@ -106,7 +106,7 @@ async def test_mutual_tls_refuses_a_client_that_shows(
         client = dataclasses.replace(stranger, ca=server.ca)
     error = await refusal(TlsTransport(client), endpoint)
     assert (error.code, error.origin, error.executed) == (Code.UNAVAILABLE, Origin.CONNECTION, False)
-    assert "give cert= and key= signed by an authority it trusts" in error.message
+    assert "set cert= and key= to a certificate signed by a CA that it trusts" in error.message
     assert meeting.servers == []
 
 
@@ -118,11 +118,11 @@ async def test_a_client_refuses_a_server_of_another_authority(
     other = write_certificate(trustme.CA(), tmp_path, "other")
     with pytest.raises(
         RpcError,
-        match=r"certificate was refused: .*; give the root certificate that signed it with TlsConfig",
+        match=r"certificate was refused: .*; specify the root certificate that signed it with TlsConfig",
     ) as caught:
         await TlsTransport(trusting(other)).connect(endpoint, Recorder)
     assert caught.value.code is Code.UNAVAILABLE
-    with pytest.raises(RpcError, match=r"give the root certificate that signed it with TlsConfig"):
+    with pytest.raises(RpcError, match=r"specify the root certificate that signed it with TlsConfig"):
         await TlsTransport(TlsConfig()).connect(endpoint, Recorder)  # the system's roots
     with pytest.raises(
         RpcError, match=r"with ca= in its URL; if the address comes from a registry.* TlsTransport\("
@@ -136,10 +136,10 @@ async def test_a_client_refuses_a_server_with_another_name_unless_told_to_expect
     orders = write_certificate(authority, tmp_path, "orders.shop")
     meeting = meet(TlsTransport(orders), ANY_PORT)
     endpoint = await meeting.listen()
-    with pytest.raises(RpcError, match=r"127\.0\.0\.1.*connect by a name the certificate holds"):
+    with pytest.raises(RpcError, match=r"127\.0\.0\.1.*use a host name that the certificate lists"):
         await TlsTransport(trusting(orders)).connect(endpoint, Recorder)
     wrong = dataclasses.replace(trusting(orders), server_hostname="users.shop")
-    with pytest.raises(RpcError, match=r"users\.shop.*connect by a name the certificate holds"):
+    with pytest.raises(RpcError, match=r"users\.shop.*use a host name that the certificate lists"):
         await TlsTransport(wrong).connect(endpoint, Recorder)
     meeting.transport = TlsTransport(dataclasses.replace(trusting(orders), server_hostname="orders.shop"))
     await meeting.pair()
@@ -185,7 +185,7 @@ async def test_a_replaced_list_of_client_authorities_judges_the_next_client(
 
     newcomers = trustme.CA()
     put(roots, newcomers.cert_pem.bytes())
-    assert "signed by an authority it trusts" in (await refusal(TlsTransport(ada), endpoint)).message
+    assert "signed by a CA that it trusts" in (await refusal(TlsTransport(ada), endpoint)).message
     eve = write_certificate(newcomers, tmp_path, "eve.shop")
     meeting.transport = TlsTransport(dataclasses.replace(eve, ca=server.ca))
     _, accepted = await meeting.pair()
@@ -212,7 +212,7 @@ async def test_a_pair_half_replaced_leaves_the_old_one_in_use_and_warns_once(
     with caplog.at_level(logging.WARNING, "rpcfw.transport"):
         for _ in range(3):
             assert serial(await meeting.connect()) == serial(old)
-    [warning] = [record for record in caplog.records if "are not used" in record.message]
+    [warning] = [record for record in caplog.records if "cannot load the changed" in record.message]
     assert f"certificate {server.certificate} with key {server.key}" in warning.getMessage()
     assert "KEY_VALUES_MISMATCH" in warning.getMessage()
 
@@ -287,7 +287,7 @@ async def test_a_server_that_hangs_up_in_the_handshake_is_told_so(server: TlsCon
     curt = Curt()
     listener = await TcpTransport().listen(Endpoint.parse("tcp://127.0.0.1:0"), lambda: curt)
     endpoint = dataclasses.replace(listener.endpoint, scheme="tls")
-    said = "the server closed the link during the TLS handshake; check that the server speaks TLS"
+    said = "the server closed the connection during the TLS handshake; check that the server speaks TLS"
     with pytest.raises(RpcError, match=said):
         await TlsTransport(trusting(server)).connect(endpoint, Recorder)
     await curt.lost
@@ -295,7 +295,7 @@ async def test_a_server_that_hangs_up_in_the_handshake_is_told_so(server: TlsCon
 
 
 async def test_a_server_that_resets_the_handshake_is_told_alike(server: TlsConfig) -> None:
-    said = "the server closed the link during the TLS handshake; check that"
+    said = "the server closed the connection during the TLS handshake; check that"
     with hanging_up(reset=True) as port, pytest.raises(RpcError, match=said):
         await TlsTransport(trusting(server)).connect(Endpoint.parse(f"tls://127.0.0.1:{port}"), Recorder)
 
@@ -363,7 +363,7 @@ async def test_an_encrypted_key_is_refused_and_asks_nobody_for_its_password(serv
         serialization.BestAvailableEncryption(b"secret"),
     )
     put(server.key, encrypted)
-    with pytest.raises(OSError, match="the private key is encrypted: give it unencrypted"):
+    with pytest.raises(OSError, match="the private key is encrypted: use an unencrypted key"):
         await TlsTransport(server).listen(Endpoint.parse(ANY_PORT), Recorder)
 
 
@@ -375,17 +375,17 @@ async def test_a_used_port_is_told_as_without_tls(meet: Meet, server: TlsConfig)
 
 @pytest.mark.one_loop
 async def test_settings_that_cannot_be_meant_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"key='k\.pem' lacks its certificate: give cert="):
+    with pytest.raises(ValueError, match=r"key='k\.pem' requires a certificate: set cert="):
         TlsConfig(key=Path("k.pem"))
-    with pytest.raises(TypeError, match=r"ca=b'ca\.pem' is not the path of a file"):
+    with pytest.raises(TypeError, match=r"ca=b'ca\.pem' is not a file path"):
         TlsConfig(ca=b"ca.pem")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="give the root that signs them with ca="):
+    with pytest.raises(ValueError, match="verify_client requires ca="):
         TlsConfig(require_client_certificate=True)
     with pytest.raises(ValueError, match=r"tls://h:1: verify_client='maybe' must be 1 or 0"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?verify_client=maybe"))
-    with pytest.raises(ValueError, match=r"tls://h:1: key='k' lacks its certificate"):
+    with pytest.raises(ValueError, match=r"tls://h:1: key='k' requires a certificate"):
         TlsConfig.from_endpoint(Endpoint.parse("tls://h:1?key=k"))
-    with pytest.raises(ValueError, match="a TLS server needs a certificate: give cert= and key="):
+    with pytest.raises(ValueError, match="a TLS server needs a certificate: set cert= and key="):
         await TlsTransport().listen(Endpoint.parse(ANY_PORT), Recorder)
     with pytest.raises(RpcError, match="tls://h:1: verify_client='maybe'") as caught:
         await TlsTransport().connect(Endpoint.parse("tls://h:1?verify_client=maybe"), Recorder)
@@ -423,9 +423,7 @@ def test_unchanged_files_are_not_read_again(both_sides: TlsConfig) -> None:
 )
 def test_a_misspelt_option_is_refused_with_the_one_that_was_meant(label, meant):
     endpoint = Endpoint.parse(f"tls://127.0.0.1:0?cert=a.pem&{label}=1")
-    with pytest.raises(
-        ValueError, match=f"{label}= is no option of TLS, and would be ignored.* mean {meant}="
-    ):
+    with pytest.raises(ValueError, match=f"{label}= is not a TLS option.* mean {meant}="):
         TlsConfig.from_endpoint(endpoint)
 
 

@@ -54,7 +54,7 @@ async def test_the_file_of_a_living_server_is_left_to_it(meet: Meet, path: Path)
     meeting = meet(UnixTransport(), f"unix://{path}")
     endpoint = await meeting.listen()
     file = os.stat(path).st_ino
-    with pytest.raises(OSError, match="address already in use; another server has it: stop that one"):
+    with pytest.raises(OSError, match="address already in use; stop the server that is using it"):
         await UnixTransport().listen(endpoint, Recorder)
     assert os.stat(path).st_ino == file
     await meeting.connect()
@@ -62,7 +62,7 @@ async def test_the_file_of_a_living_server_is_left_to_it(meet: Meet, path: Path)
 
 async def test_a_file_that_is_no_socket_is_left_alone(path: Path) -> None:
     put(path, b"precious")
-    with pytest.raises(OSError, match="file exists; what lies there is not a socket: choose another path"):
+    with pytest.raises(OSError, match="file exists; the existing file is not a socket: choose another path"):
         await UnixTransport().listen(Endpoint.parse(f"unix://{path}"), Recorder)
     assert os.stat(path).st_size == len(b"precious")
 
@@ -110,7 +110,7 @@ async def test_a_path_longer_than_the_system_allows_is_refused_by_its_length(tmp
         probe.bind(f"{longest}x")
 
     endpoint = Endpoint.parse(f"unix://{longest}x")
-    said = f"at most {MAX_PATH_BYTES} bytes here, this one {MAX_PATH_BYTES + 1}; choose a shorter one"
+    said = f"at most {MAX_PATH_BYTES} bytes, got {MAX_PATH_BYTES + 1}; choose a shorter path"
     with pytest.raises(OSError, match=said) as in_listen:
         await UnixTransport().listen(endpoint, Recorder)
     assert in_listen.value.errno == errno.ENAMETOOLONG
@@ -125,7 +125,7 @@ async def test_connecting_to_no_file_or_to_a_stale_one_says_which(path: Path) ->
     with pytest.raises(RpcError, match=said + "no such file or directory; no such socket file: check the"):
         await UnixTransport().connect(endpoint, Recorder)
     leave_stale_file(path)
-    with pytest.raises(RpcError, match=said + "connection refused; check that the server runs"):
+    with pytest.raises(RpcError, match=said + "connection refused; check that the server is running"):
         await UnixTransport().connect(endpoint, Recorder)
 
 
@@ -135,7 +135,9 @@ async def test_a_server_that_accepts_too_slowly_is_an_error_and_not_a_dead_link(
         listening.listen(0)
         waiting.connect(str(path))
         client = Recorder()
-        with pytest.raises(RpcError, match="the server accepts too slowly: raise its backlog") as caught:
+        with pytest.raises(
+            RpcError, match="the server is not accepting connections fast enough: raise its backlog"
+        ) as caught:
             await UnixTransport().connect(Endpoint.parse(f"unix://{path}"), lambda: client)
         assert caught.value.code is Code.UNAVAILABLE
         if client.link is not None:

@@ -1,7 +1,7 @@
-"""`rpcfw bench`: puts load on a method and reports latencies, rates and errors.
+"""`rpcfw bench`: load tests a method and reports latency, throughput and errors.
 
-The method is looked up as `rpcfw call` does it. One load generator runs in this process, several run in processes of
-their own.
+The method is resolved as in `rpcfw call`. A single load generator runs in this process; multiple generators run in
+separate processes.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from rpcfw._cli.values import ValueProblem
 from rpcfw._core.interface import CallKind, Schema, service_schema
 
 TELL_EVERY_S = 1.0
-"""Interval between progress updates in a terminal. Each takes a millisecond, which delays the calls of that moment."""
+"""Interval between progress updates in a terminal. Each update takes about 1 ms and delays the calls in flight."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BenchOptions:
-    """The options of the command.
+    """The options of `rpcfw bench`.
 
     Attributes:
-        access: the server or the registry, and the metadata to send.
-        method: as in `CallOptions`, like `pairs` and `arguments`.
-        plan: the number of calls, and when they start.
-        warm_up_s: time to call without counting, in seconds.
-        timeout_s: of each call; None for the one that the interface declares.
-        connections: number of connections to each server, from each process.
-        processes: number of load generators.
-        interface: ``module:Class`` to call through typed stubs.
+        access: The server or registry, and the metadata to send.
+        method: The method to call. See `CallOptions` for this field, `pairs` and `arguments`.
+        plan: The number and timing of calls.
+        warm_up_s: Warm-up time in seconds, which is not measured.
+        timeout_s: Timeout for each call, or None to use the interface's timeout.
+        connections: Number of connections from each process to each server.
+        processes: Number of load generators.
+        interface: The ``module:Class`` of an interface, to call through typed stubs.
     """
 
     access: Access
@@ -90,7 +90,7 @@ async def _generate(
 ) -> tuple[Results, bool]:
     """Run one load generator in this process."""
     gc.collect()
-    gc.freeze()  # what is loaded now stays; the collector need not look at it during the measurement
+    gc.freeze()  # exclude startup objects from garbage collection during the measurement
     loop = asyncio.get_running_loop()
     async with Generator(target, options.plan) as generator:
         loop.add_signal_handler(signal.SIGINT, generator.stop)
@@ -107,7 +107,7 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
         service, name = await servers.split(options.method)
         schema = await _schema(servers, service, options.interface)
     if name is None:
-        message = f"{service} is a service; name a method too: {', '.join(schema['methods'])}"
+        message = f"{service} is a service; specify one of its methods: {', '.join(schema['methods'])}"
         raise CommandError(message, Exit.USAGE)
     method = method_in(schema, name)
     _refuse_unmeasurable(schema, method)
@@ -117,7 +117,9 @@ async def _resolved(options: BenchOptions) -> BenchTarget:
         raise CommandError(str(problem), Exit.USAGE) from None
     if options.interface is not None:
         _, spec = interface_of(options.interface)
-        typed_arguments(spec.methods[name], arguments)  # reports a mistake here instead of in each process
+        typed_arguments(
+            spec.methods[name], arguments
+        )  # report invalid arguments once instead of in each process
     return BenchTarget(
         options.access.url,
         schema,
@@ -136,7 +138,10 @@ async def _schema(servers: TargetServers, service: str, interface: str | None) -
         return await servers.schema(service)
     _, spec = interface_of(interface)
     if spec.name != service:
-        message = f"--interface {interface} is {spec.name}, but the method is of {service}: name the class of {service}"
+        message = (
+            f"--interface {interface} is {spec.name}, but the method belongs to {service}; "
+            f"specify the interface of {service}"
+        )
         raise CommandError(message, Exit.USAGE)
     return service_schema(spec)
 
@@ -144,7 +149,7 @@ async def _schema(servers: TargetServers, service: str, interface: str | None) -
 def _refuse_unmeasurable(schema: Schema, method: Schema) -> None:
     path = f"{schema['service']}/{method['name']}"
     if CallKind(method["kind"]).streams_in:
-        problem = f"{path} takes a stream, and rpcfw bench sends none"
+        problem = f"{path} takes a stream, which rpcfw bench does not support"
     elif method["oneway"]:
         problem = f"{path} is one-way: without a reply there is no latency to measure"
     else:
@@ -163,11 +168,11 @@ def _check(options: BenchOptions) -> None:
     plan, processes = options.plan, options.processes
     for option, number in (("--in-flight", plan.in_flight), ("--calls", plan.calls)):
         if number is not None and number < processes:
-            message = f"--processes {processes} is more than {option} {number}: there is nothing to do for some of them"
+            message = f"--processes {processes} is more than {option} {number}: some processes would be idle"
             raise CommandError(message, Exit.USAGE)
     if plan.rate is not None and not plan.scheduled:
         raise CommandError(
-            f"--rate {plan.rate:g} in --seconds {plan.seconds:g} is not a single call", Exit.USAGE
+            f"--rate {plan.rate:g} in --seconds {plan.seconds:g} would not make any calls", Exit.USAGE
         )
 
 

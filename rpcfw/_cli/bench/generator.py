@@ -1,6 +1,6 @@
-"""One load generator: a client that makes the same call again and again, by reflection or by typed stubs.
+"""A load generator: a client that repeats one call, using reflection or typed stubs.
 
-The call is described by plain data, so that it can be handed to another process. When calls start is decided in
+The call is described by plain data, so that it can be sent to another process. Calls are scheduled by
 `rpcfw._cli.bench.load`.
 """
 
@@ -31,29 +31,29 @@ from rpcfw.errors import InterfaceError
 from rpcfw.generic import GenericStub, service_from_schema
 
 BUSY_FROM = 32
-"""From this number of calls in flight on, the client does not poll for replies (`busy_poll_turns`). Polling makes no
-difference then, and without it the processor time shows how busy the client is.
+"""Busy polling (`busy_poll_turns`) is disabled with at least this many calls in flight. It has no benefit at that
+level, and without it CPU time reflects the client's real load.
 """
 GRACE_S = DEFAULT_TIMEOUT_S
-"""Seconds that a stream without a timeout of its own may continue after the end of the load."""
+"""Seconds that a stream without a timeout may continue after the test ends."""
 _MARGIN_S = 1.0
-"""Seconds added to a call's timeout, so that it ends by its deadline and counts as an error before it is cancelled."""
+"""Seconds added to a call's timeout, so that a slow call is counted as an error instead of being cancelled."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BenchTarget:
-    """The call to make, and how to make it.
+    """The call to benchmark and its connection settings.
 
     Attributes:
-        url: of a server, or of a registry.
-        schema: of the service.
-        method: its name on the wire.
-        arguments: by name, as they are sent.
-        metadata: sent with each call.
-        timeout_s: of each call; None for the one that the interface or the client sets.
-        interface: ``module:Class`` for typed stubs, None for plain values.
-        connections: number of connections to each server.
-        tls: files with the trusted roots, a certificate and its key; None where the URL's own setting applies.
+        url: The URL of a server or registry.
+        schema: The service's schema.
+        method: The method's wire name.
+        arguments: The arguments by name, in wire form.
+        metadata: Sent with each call.
+        timeout_s: Timeout for each call, or None for the interface's or the client's default.
+        interface: ``module:Class`` to use typed stubs, or None to use plain values.
+        connections: Number of connections to each server.
+        tls: The CA, certificate and key files. None means that the setting in the URL applies.
     """
 
     url: str
@@ -68,7 +68,7 @@ class BenchTarget:
 
 
 def interface_of(name: str) -> tuple[type, ServiceSpec]:
-    """Return the class that ``module:Class`` names, and its service. Raises CommandError if it is no interface."""
+    """Import ``module:Class`` and return the class and its spec. Raises CommandError if it is not an interface."""
     found = load_target(name) if ":" in name else None
     try:
         if isinstance(found, type):
@@ -76,14 +76,14 @@ def interface_of(name: str) -> tuple[type, ServiceSpec]:
     except InterfaceError:
         pass
     raise CommandError(
-        f"--interface {name!r} is no class decorated with @rpcfw.service: write module:Class, such as "
+        f"--interface {name!r} is not a class decorated with @rpcfw.service: use module:Class, such as "
         "shop.contract:Orders",
         Exit.USAGE,
     )
 
 
 def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Convert arguments to the types of the interface. Raises CommandError naming the one that does not fit."""
+    """Convert arguments to the interface's types. Raises CommandError if one is invalid."""
     fields = [(parameter.name, parameter.type, parameter.default) for parameter in method.parameters]
     plan = plan_of_arguments(f"{method.name}_arguments", fields, REQUIRED)
     data = encode_value(dict(given))
@@ -95,15 +95,15 @@ def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, 
 
 
 class Generator:
-    """Calls a target. Use it as ``async with``, call `warm_up`, then `measure`.
+    """A load generator. Enter it with ``async with``, then call `warm_up` and `measure`.
 
     Args:
-        target: the call to make.
-        plan: the number of calls, and when they start.
-        clock: by default the machine's.
+        target: The call to make.
+        plan: The number and timing of calls.
+        clock: The clock to use. Defaults to the system clock.
 
     Raises:
-        CommandError: the interface or the TLS files cannot be used, or the arguments do not fit the interface.
+        CommandError: If the interface, the TLS files or the arguments are invalid.
     """
 
     def __init__(self, target: BenchTarget, plan: Plan, clock: Clock | None = None) -> None:
@@ -126,9 +126,9 @@ class Generator:
         await self._client.close()
 
     async def warm_up(self, seconds: float) -> None:
-        """Call for this time without counting, then cancel the calls in progress.
+        """Make unmeasured calls for `seconds`, then cancel those still in progress.
 
-        Raises RpcError if the server refuses the call.
+        Raises RpcError if the server rejects the call.
         """
         if seconds and not self.stopped:
             plan = dataclasses.replace(self._plan, seconds=seconds, calls=None)
@@ -136,7 +136,7 @@ class Generator:
             await self._load.run()
 
     async def measure(self, tell: Callable[[Results], None], every_s: float) -> Results:
-        """Run the plan, and report interim results at intervals. Raises RpcError if the server refuses the call."""
+        """Run the plan and report interim results periodically. Raises RpcError if the server rejects the call."""
         if self.stopped:
             return Results()
         self._shares.begin()
@@ -157,7 +157,7 @@ class Generator:
 
 
 class _Shares:
-    """Counts the calls that each node took since `begin`, including nodes that have left the registry since."""
+    """Counts the calls to each node since `begin`, including nodes that have since left the registry."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -183,7 +183,7 @@ def _taken(node: Node) -> int:
 
 
 def _client(target: BenchTarget, *, spins: bool) -> Client:
-    """Make a client without retries, so that each call is one request."""
+    """Create a client without retries, so that each call is exactly one request."""
     return rpcfw.connect(
         target.url,
         middleware=(),
@@ -210,7 +210,7 @@ def _prepared(target: BenchTarget, client: Client) -> tuple[Stub, MethodSpec, tu
 
 
 def _grace_s(timeout_s: float | None, method: MethodSpec) -> float:
-    """How many seconds to wait for calls in progress at the end."""
+    """Return how many seconds to wait for unfinished calls when the test ends."""
     if timeout_s is None and method.kind.streams_out:
         return GRACE_S
     return (timeout_s or DEFAULT_TIMEOUT_S) + _MARGIN_S

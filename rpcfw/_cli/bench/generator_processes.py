@@ -1,7 +1,7 @@
-"""Several load generators at once, each in a process of its own: a client in Python keeps one processor busy at most.
+"""Runs load generators in separate processes, because one Python client can use only one CPU core.
 
-They warm up, wait for each other, and begin together. Each sends its results at intervals, and this process adds them
-up. A generator whose parent process has died ends by itself.
+The generators warm up and then start together. Each sends its results periodically, and the parent merges them. A
+generator exits if its parent dies.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from rpcfw._cli.serve.run import loop_factory
 from rpcfw.errors import Code, RpcError
 
 _SETTLE_S = 5.0
-"""Seconds that a process has to end after it was told to. Then it is killed."""
+"""Seconds to wait for a process to exit before killing it."""
 _TELL_EVERY_S = 0.5
-"""Interval between interim results. Each takes a millisecond, which delays the calls of that moment."""
+"""Interval between interim results. Each report takes about 1 ms and delays the calls in flight."""
 _GO, _STOP = "go", "stop"
 
 
 class GeneratorProcesses:
-    """Load generators in processes of their own. Use it as ``with``: all processes have ended when the block is left.
+    """A context manager that runs load generator processes and stops them on exit.
 
     Args:
-        target: the call to make.
-        plan: what all of them do together.
-        warm_up_s: seconds that each generator calls without counting first.
-        processes: number of processes.
+        target: The call to make.
+        plan: The combined plan for all processes.
+        warm_up_s: Warm-up time of each generator in seconds.
+        processes: Number of processes.
 
     Attributes:
-        interrupted: whether Ctrl-C ended the load.
+        interrupted: Whether the test was stopped with Ctrl-C.
     """
 
     def __init__(self, target: BenchTarget, plan: Plan, warm_up_s: float, processes: int) -> None:
@@ -50,8 +50,8 @@ class GeneratorProcesses:
         self._results: dict[Connection, Results] = {}
         self._processes: list[SpawnProcess] = []
         context = multiprocessing.get_context("spawn")
-        # The processes inherit that SIGINT is ignored. A terminal sends it to all of them, and only this process should
-        # react.
+        # The children inherit SIG_IGN. The terminal sends SIGINT to every process, and only the parent should handle
+        # it.
         self._handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
             for part in share(plan, processes):
@@ -78,14 +78,15 @@ class GeneratorProcesses:
             process.join()
 
     def run(self, tell: Callable[[Results], None], every_s: float) -> Results:
-        """Wait for all processes. After Ctrl-C the result is what was measured until then.
+        """Wait for all processes and return their merged results, which are partial after Ctrl-C.
 
         Args:
-            tell: called with the sum of the interim results.
-            every_s: interval between these calls, in seconds.
+            tell: Called with the merged interim results.
+            every_s: Interval between calls to `tell`, in seconds.
 
         Raises:
-            RpcError, CommandError: a process could not run the load.
+            RpcError: If the server rejected the call.
+            CommandError: If a process failed for another reason.
         """
         waiting, ready, told_s = set(self._results), 0, math.inf
         while waiting:
@@ -124,7 +125,11 @@ def _received(link: Connection) -> tuple[str, Any]:
     try:
         kind, content = link.recv()
     except (EOFError, OSError):
-        return "failed", ("a process of rpcfw bench ended before its time; was it killed?", None, Exit.FAILED)
+        return "failed", (
+            "a load generator process exited unexpectedly; it may have been killed",
+            None,
+            Exit.FAILED,
+        )
     return kind, content
 
 
@@ -133,7 +138,7 @@ def _error(message: str, code: Code | None, exit_code: Exit) -> Exception:
 
 
 def _generate(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> None:
-    """The main function of a process."""
+    """Run one load generator. This is the entry point of a child process."""
     message: tuple[str, Any]
     try:
         with asyncio.Runner(loop_factory=loop_factory(None)) as runner:

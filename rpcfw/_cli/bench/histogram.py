@@ -1,8 +1,8 @@
-"""A histogram of positive numbers of any size, such as latencies: bounded memory, three significant digits, mergeable.
+"""A mergeable latency histogram with bounded memory use and three significant digits of precision.
 
-Buckets are log-linear, 1,024 for each power of two, as in Gil Tene's HdrHistogram. The number of a bucket is the upper
-half of the value's IEEE 754 form, which is log-linear already. So no range has to be chosen in advance, and recording
-needs no logarithm. The `hdrhistogram` package wants a range of whole numbers and ships a C extension.
+Buckets are log-linear, 1,024 per power of two, as in Gil Tene's HdrHistogram. A bucket's index is the high bits of the
+value's IEEE 754 representation, so no range is chosen in advance and recording needs no logarithm. The `hdrhistogram`
+package is not used because it requires an integer range and a C extension.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from typing import NamedTuple
 _DROPPED_BITS = 42
 """A double has 52 bits of fraction; 10 of them are kept."""
 _FOLDED_AT = 128
-"""Number of values that are put into buckets at once, which is cheaper than one by one.
+"""Number of values to buffer before adding them to buckets, which is faster in batches.
 
-It takes 20 microseconds; a longer pause would distort the measurement.
+A batch takes 20 microseconds. A longer pause would distort the measurement.
 """
 MAX_RELATIVE_ERROR = 1 / 2048
-"""Of a percentile, which is reported as the middle of its bucket: 0.05 %."""
+"""Maximum relative error of a percentile (0.05 %), which is reported as the midpoint of its bucket."""
 
 
 class Bucket(NamedTuple):
@@ -36,10 +36,10 @@ class Bucket(NamedTuple):
 
 
 class Histogram:
-    """Counts values by size.
+    """A histogram of non-negative values.
 
-    `percentile` is off by at most `MAX_RELATIVE_ERROR`; `count`, `min`, `max` and `mean` are exact. It takes at most
-    1,024 buckets for each doubling between the least and the greatest value: 20,000 from a microsecond to a second.
+    Percentiles are accurate to `MAX_RELATIVE_ERROR`, while `count`, `min`, `max` and `mean` are exact. It uses at most
+    1,024 buckets per power of two, or about 20,000 for values from a microsecond to a second.
     """
 
     __slots__ = ("_buckets", "_max", "_min", "_recent", "_total")
@@ -50,7 +50,7 @@ class Histogram:
         self._min, self._max, self._total = math.inf, 0.0, 0.0
 
     def record(self, value: float) -> None:
-        """Count a value, which has to be finite and not negative."""
+        """Record a finite, non-negative value."""
         self._recent.append(value)
         if len(self._recent) >= _FOLDED_AT:
             self._fold()
@@ -86,13 +86,11 @@ class Histogram:
         return self._total / (self.count or 1)
 
     def percentile(self, percent: float) -> float:
-        """The smallest value that is not exceeded by this percentage of all values (nearest rank); 0 if there is
-        none.
-        """
+        """Return a percentile by the nearest-rank method, or 0 if the histogram is empty."""
         return self.percentiles(percent)[0]
 
     def percentiles(self, *percents: float) -> list[float]:
-        """Several percentiles at once."""
+        """Return several percentiles in one pass."""
         self._fold()
         numbers = sorted(self._buckets)
         if not numbers:
@@ -100,7 +98,7 @@ class Histogram:
         ranks = list(accumulate(map(self._buckets.__getitem__, numbers)))
         found = []
         for percent in percents:
-            # 99.9 % of 1,000 are 999, not 1,000
+            # round first, so that 99.9 % of 1,000 is 999 and not 1,000
             rank = max(1, math.ceil(round(percent / 100 * ranks[-1], 6)))
             if rank in (1, ranks[-1]):
                 found.append(self._min if rank == 1 else self._max)
@@ -110,7 +108,7 @@ class Histogram:
         return found
 
     def buckets(self) -> Iterator[Bucket]:
-        """The buckets that are not empty, in ascending order."""
+        """Yield the non-empty buckets in ascending order."""
         self._fold()
         for number in sorted(self._buckets):
             yield Bucket(_edge(number), _edge(number + 1), self._buckets[number])
@@ -121,9 +119,7 @@ class Histogram:
             return
         least, greatest, total = min(recent), max(recent), math.fsum(recent)
         if not (least >= 0.0 and total < math.inf):  # also true for NaN
-            raise ValueError(
-                f"{least!r} to {greatest!r}: values that are finite and not negative are counted"
-            )
+            raise ValueError(f"values must be finite and not negative, got {least!r} to {greatest!r}")
         self._recent = array("d")
         self._buckets.update([bits >> _DROPPED_BITS for bits in memoryview(recent).cast("B").cast("Q")])
         self._min, self._max = min(self._min, least), max(self._max, greatest)
@@ -131,6 +127,6 @@ class Histogram:
 
 
 def _edge(number: int) -> float:
-    """The lower bound of a bucket."""
+    """Return the lower bound of a bucket."""
     edge: float = struct.unpack("=d", struct.pack("=Q", number << _DROPPED_BITS))[0]
     return edge

@@ -1,9 +1,8 @@
-"""Generating load: makes calls in a closed or an open loop, and records the results.
+"""Schedules calls in a closed or an open loop and records the results.
 
-In a closed loop, a fixed number of calls is always in progress. A server that stalls then gets fewer calls, and the
-results hide what the stall would have cost other callers. In an open loop, calls start at fixed times whatever the
-server does, and the latency of each counts from its start time. That avoids coordinated omission, as Gil Tene's wrk2
-does. How a call is made, and how results are shown, is decided elsewhere.
+A closed loop keeps a fixed number of calls in flight. A stalled server then receives fewer calls, so the results
+understate the stall. An open loop starts calls on a fixed schedule and measures latency from the scheduled time. This
+avoids coordinated omission, as in Gil Tene's wrk2.
 """
 
 from __future__ import annotations
@@ -19,25 +18,25 @@ from rpcfw._cli.bench.results import Results
 from rpcfw.errors import Code, Origin, RpcError
 
 HOPELESS = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED)
-"""If the first call fails with one of these, all others would as well."""
+"""Error codes that abort the test if the first call fails with one, because every other call would fail too."""
 _MAX_BURST = 64
-"""Most calls to start before the loop turns, so that a generator that is behind still reads replies."""
+"""Maximum number of calls to start per event loop iteration, so that a lagging generator still reads replies."""
 _PAUSE_S = 0.01
-"""Pause after a call that never left the client, so that failed connections do not repeat 100,000 times a second."""
+"""Delay after a call that was never sent, to avoid retrying a failed connection 100,000 times a second."""
 _COARSE_S = 0.002
-"""Event loops wake up with a precision of a millisecond. Shorter waits are done by turning the loop."""
+"""Event loop timers have millisecond precision, so waits shorter than this busy-wait instead."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """How many calls to make, and when. A load ends after `seconds` or `calls`, whichever comes first.
+    """The number and timing of calls. A test ends after `seconds` or `calls`, whichever comes first.
 
     Attributes:
-        in_flight: closed loop: number of calls always in progress; open loop: the maximum.
-        rate: open loop: calls started per second; None for a closed loop.
-        seconds: no call starts later.
-        calls: the number of calls.
-        phase: open loop: delay of the first call, as a fraction of the interval, from 0 to 1.
+        in_flight: Number of concurrent calls in a closed loop, or their upper limit in an open loop.
+        rate: Calls started per second in an open loop, or None for a closed loop.
+        seconds: Time after which no more calls are started.
+        calls: Total number of calls.
+        phase: Delay of the first call in an open loop, as a fraction of the interval between calls.
     """
 
     in_flight: int
@@ -48,7 +47,7 @@ class Plan:
 
     @property
     def scheduled(self) -> int | None:
-        """Open loop: the number of calls that should start."""
+        """The number of calls that an open loop should start, or None for a closed loop."""
         if self.rate is None:
             return None
         in_time = (
@@ -61,21 +60,21 @@ class Clock(Protocol):
     """A clock that is more precise than the event loop's."""
 
     def now(self) -> float:
-        """Monotonic time in seconds."""
+        """Return monotonic time in seconds."""
         ...
 
     async def wait(self, seconds: float) -> None:
-        """Let the loop turn, for at most this time and possibly much less."""
+        """Yield to the event loop for at most `seconds`. May return much earlier."""
         ...
 
 
 class WallClock:
-    """The machine's clock. It spends the last milliseconds of a wait turning the loop, which uses the processor."""
+    """The system clock. It busy-waits for the last milliseconds of a delay, which uses CPU time."""
 
     now = staticmethod(time.perf_counter)
 
     async def wait(self, seconds: float) -> None:
-        """Sleep if the time is long, else let the loop turn once."""
+        """Sleep for most of a long delay, or yield to the event loop once for a short one."""
         await asyncio.sleep(seconds - _COARSE_S if seconds > _COARSE_S else 0)
 
 
@@ -83,14 +82,14 @@ class Load:
     """One run of a plan.
 
     Args:
-        call: makes a call, and records in the results what only it knows, such as the items of a stream.
-        plan: the number of calls, and when they start.
-        clock: by default the machine's.
-        grace_s: seconds to wait for calls in progress after the end of `plan.seconds`. Calls that take longer are
-            cancelled and counted as unfinished. If the plan has no `seconds`, there is no limit.
+        call: Makes one call and records extra results, such as the number of stream items.
+        plan: The number and timing of calls.
+        clock: The clock to use. Defaults to the system clock.
+        grace_s: Seconds to wait for running calls after `plan.seconds`. Slower calls are cancelled and counted as
+            unfinished. There is no limit if the plan has no `seconds`.
 
     Attributes:
-        results: of the calls so far.
+        results: The results so far.
     """
 
     def __init__(
@@ -115,10 +114,10 @@ class Load:
         self._refusal: RpcError | None = None
 
     async def run(self) -> None:
-        """Make the calls, and wait for those in progress at the end, at most for the grace period.
+        """Make the calls, then wait up to the grace period for those still running.
 
         Raises:
-            RpcError: the first call was refused for a reason that applies to all; see `HOPELESS`.
+            RpcError: If the first call fails with one of the codes in `HOPELESS`.
         """
         self._cpu_began_s = time.process_time()
         self._began = self._clock.now()
@@ -153,7 +152,7 @@ class Load:
         return self.results
 
     async def _settle(self, until: float) -> bool:
-        """Wait for the calls in progress, at most until this time of the clock. Returns whether all have ended."""
+        """Wait for running calls until the given clock time. Return whether all of them finished."""
         while self._running:
             left_s = until - self._clock.now()
             if left_s <= 0:
@@ -165,7 +164,7 @@ class Load:
         return True
 
     async def _caller(self) -> None:
-        """Closed loop: make one call after the other."""
+        """Make calls back to back, as one worker of a closed loop."""
         clock, results = self._clock.now, self.results
         record, call = results.latencies.record, self._call
         while self._left > 0 and not self._stopped:
@@ -177,7 +176,7 @@ class Load:
                 await call(results)
             except Exception as error:
                 self._failed(error, clock() - started)
-                # the call may have failed without waiting at all
+                # yield, because the call may have failed without suspending
                 await self._clock.wait(_PAUSE_S if _never_left(error) else 0)
             except asyncio.CancelledError:
                 results.unfinished += 1
@@ -186,7 +185,7 @@ class Load:
                 record(clock() - started)
 
     async def _keep_schedule(self, rate: float) -> None:
-        """Open loop: start each call at its time."""
+        """Start each call of an open loop at its scheduled time."""
         clock, total = self._clock, self._plan.scheduled or 0
         began, number = self._began + self._plan.phase / rate, 0
         while number < total and not self._stopped:
@@ -233,7 +232,7 @@ class Load:
     def _begin_no_more(self) -> None:
         self._stopped = True
         if self._pacing is not None:
-            self._pacing.cancel()  # the next call may start in an hour
+            self._pacing.cancel()  # it may be sleeping until a much later call
 
     def _cut_off(self) -> None:
         for task in self._running:

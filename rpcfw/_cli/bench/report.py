@@ -1,4 +1,4 @@
-"""The report of `rpcfw bench`: aligned text for people, a JSON document for programs."""
+"""Formats the results of `rpcfw bench` as text or JSON."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from rpcfw._core.text.printable import as_line
 
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9}
 BUSY = 0.95
-"""A client that used more of a processor than this was the bottleneck itself."""
+"""CPU utilization above which the client is considered the bottleneck."""
 LATE_S = 0.001
 """An open loop has fallen behind its schedule if more than a tenth of the calls started later than this."""
 JUDGED_FROM_S = 0.25
-"""A shorter run gets no warning of a busy client or of late calls, as it is too short to judge."""
+"""Minimum duration of a run for warnings about a busy client or late calls to be meaningful."""
 _ROWS, _BAR = 10, 40
 _EXAMPLE = 100
-"""Number of characters shown of an error message."""
+"""Maximum number of characters to show from an error message."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BenchReport:
-    """The report of a load that has ended or was interrupted.
+    """The report of a finished or interrupted load test.
 
     Attributes:
-        warm_up_s: time before the measurement, which is not counted.
-        results: of all processes.
+        warm_up_s: The unmeasured warm-up time.
+        results: The merged results of all processes.
     """
 
     target: BenchTarget
@@ -45,7 +45,7 @@ class BenchReport:
     interrupted: bool
 
     def as_data(self) -> dict[str, Any]:
-        """The document that `--json` prints. Latencies are in microseconds."""
+        """Return the document that `--json` prints. Latencies are in microseconds."""
         target, plan, results = self.target, self.plan, self.results
         return {
             "target": shown(target.url),
@@ -87,7 +87,7 @@ class BenchReport:
         }
 
     def as_text(self) -> str:
-        """The report as text."""
+        """Format the report as text."""
         results = self.results
         parts = [self._heading(), _aligned(self._facts())]
         if results.latencies.count:
@@ -113,7 +113,7 @@ class BenchReport:
 
     @property
     def _cpu(self) -> float:
-        """The fraction of a processor that each process used."""
+        """The average CPU utilization per process, as a fraction of one core."""
         return self.results.cpu_s / (self.results.elapsed_s or 1.0) / self.processes
 
     def _heading(self) -> str:
@@ -129,7 +129,7 @@ class BenchReport:
         return "\n".join(map(as_line, (f"{self._path} at {shown(self.target.url)}", ", ".join(parts))))
 
     def _facts(self) -> list[tuple[str, str, str]]:
-        """Rows of a name, a number and a remark."""
+        """Return the summary rows, each with a name, a value and a note."""
         results = self.results
         facts = [("calls", f"{results.calls:,}", "interrupted by Ctrl-C" if self.interrupted else "")]
         if results.failed:
@@ -180,7 +180,7 @@ class BenchReport:
         return table_lines(("NODE", "CALLS", "SHARE"), rows)
 
     def _limit(self) -> str:
-        """A warning if the client was the bottleneck and not the server; empty if it was not, or if that is unknown."""
+        """Return a warning if the client appears to be the bottleneck, otherwise an empty string."""
         more = self.processes * 2
         if self.results.elapsed_s < JUDGED_FROM_S:
             return ""
@@ -188,13 +188,13 @@ class BenchReport:
             if self.results.delays.percentile(90) < LATE_S:
                 return ""
             return (
-                "The client did not keep the schedule, and the latencies include its delay: "
+                "The client fell behind schedule, and the latencies include its delay: "
                 f"try --processes {more}, or a less busy machine."
             )
-        # With few calls in flight a client polls, so a busy processor does not show that it is the limit.
+        # With few calls in flight the client busy-polls, so high CPU usage does not indicate a bottleneck.
         if self._cpu < BUSY or self.plan.in_flight // self.processes < BUSY_FROM:
             return ""
-        return f"The client itself was the limit: the server may be faster; try --processes {more}."
+        return f"The client was the bottleneck: the server may be faster; try --processes {more}."
 
     def _missed(self) -> str:
         if not self.results.not_started:
@@ -224,7 +224,7 @@ def _latencies(histogram: Histogram) -> str:
 
 
 def _bars(histogram: Histogram) -> str:
-    """The distribution of latencies as bars. The upper bounds of the rows grow by a constant factor."""
+    """Draw the latency distribution as a bar chart with logarithmically spaced rows."""
     least, greatest = max(histogram.min, 1e-9), max(histogram.max, 1e-9)
     unit, factor = _unit(histogram.percentile(50))
     rows = min(_ROWS, histogram.count)
@@ -255,7 +255,7 @@ def _aligned(facts: list[tuple[str, str, str]]) -> str:
 
 
 def _unit(seconds: float) -> tuple[str, float]:
-    """The unit to show a time in, and its factor."""
+    """Return the display unit for a duration and the factor that converts seconds to it."""
     return ("us", 1e6) if seconds < 1e-3 else ("ms", 1e3) if seconds < 1.0 else ("s", 1.0)
 
 

@@ -1,7 +1,4 @@
-"""The results of a load: latencies, errors, and calls that could not be made.
-
-Results of several processes can be added.
-"""
+"""Load test results: latencies, errors and skipped calls. Results from several processes can be merged."""
 
 from __future__ import annotations
 
@@ -12,17 +9,17 @@ from rpcfw._cli.bench.histogram import Histogram
 from rpcfw.errors import RpcError
 
 MAX_ERRORS = 100
-"""Number of different errors to count separately. Further ones are counted together."""
+"""Maximum number of distinct errors to count separately. The rest share one entry."""
 OTHER_ERRORS = "others"
 
 
 @dataclasses.dataclass(slots=True)
 class Failures:
-    """Calls that ended in the same error.
+    """Statistics for calls that failed with the same error.
 
     Attributes:
-        example: the message of one of them.
-        total_s: the sum of their durations.
+        example: The error message of one such call.
+        total_s: The total duration of the calls.
     """
 
     count: int = 0
@@ -32,18 +29,18 @@ class Failures:
 
 @dataclasses.dataclass(slots=True)
 class Results:
-    """The results of a load.
+    """The results of a load test.
 
     Attributes:
-        latencies: of successful calls, in seconds.
-        delays: open loop: seconds between the time when a call was due and its start.
-        errors: by code, or by class for declared errors.
-        items: number of stream items received.
-        not_started: open loop: calls that were left out because too many were in progress.
-        unfinished: calls in progress when the load ended.
-        elapsed_s: time until the last call ended.
-        cpu_s: processor time that this process used.
-        nodes: number of calls by the address of the server, if there were several.
+        latencies: Latencies of successful calls, in seconds.
+        delays: How late each call of an open loop started, in seconds.
+        errors: Failures by error code, or by class name for declared errors.
+        items: Number of stream items received.
+        not_started: Number of open loop calls skipped because too many were in flight.
+        unfinished: Number of calls still running when the test ended.
+        elapsed_s: Time until the last call ended.
+        cpu_s: CPU time used by the client.
+        nodes: Number of calls per server address, if there were several servers.
     """
 
     latencies: Histogram = dataclasses.field(default_factory=Histogram)

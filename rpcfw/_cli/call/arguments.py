@@ -1,8 +1,7 @@
-"""Reading the arguments of a call: ``key=value``, a JSON object with names, or a JSON list in the order of the
-signature.
+"""Parses call arguments given as ``key=value`` pairs, a JSON object or a JSON list.
 
-They are checked against the method's schema, so that a mistake is reported before anything is called. Single values are
-read in `rpcfw._cli.values`.
+Arguments are checked against the method's schema before the call is made. Individual values are parsed in
+`rpcfw._cli.values`.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ def read_arguments(
     document: str | None = None,
     stdin: bool = False,
 ) -> dict[str, Any]:
-    """Read the arguments of a call, by name, as they are sent. ``key=value`` overrides a document.
+    """Return a call's arguments by name, in wire form. ``key=value`` pairs override values from a JSON document.
 
     Args:
-        method: the method's schema.
-        definitions: of the service's schema, to which the method's schema refers.
-        typed: the arguments on the command line: ``key=value`` each, or one JSON list or object with all of them.
-        document: the value of ``--args``: a JSON object, or ``@FILE`` for a file with one.
-        stdin: read that JSON object from stdin.
+        method: The method's schema.
+        definitions: The type definitions from the service's schema.
+        typed: The command line arguments: ``key=value`` pairs, or a single JSON list or object.
+        document: The value of ``--args``: a JSON object, or ``@FILE``.
+        stdin: Read the JSON object from stdin instead.
 
     Raises:
-        ValueProblem: an argument cannot be read, is unknown, or is missing.
+        ValueProblem: If an argument is invalid, unknown or missing.
     """
     _check_encoding(typed if document is None else [*typed, document])
     reader = ValueReader(definitions)
@@ -46,7 +45,7 @@ def read_arguments(
     path = f"{method['name']}({takes})"
     if stdin:
         if document is not None:
-            raise ValueProblem("--args and --stdin both give the arguments; keep one of them")
+            raise ValueProblem("--args and --stdin both provide the arguments; use only one of them")
         document, where = _decoded(sys.stdin.buffer.read(), "stdin"), "stdin"
     else:
         where = "--args"
@@ -56,7 +55,7 @@ def read_arguments(
     named = {} if document is None else _object(document, where)
     if len(typed) == 1 and typed[0].lstrip()[:1] in ("[", "{"):
         if document is not None:
-            raise ValueProblem(f"{where} and {typed[0]!r} both give the arguments; keep one of them")
+            raise ValueProblem(f"{where} and {typed[0]!r} both provide the arguments; use only one of them")
         named, typed = _whole(typed[0], list(parameters), path), ()
     found = {
         name: reader.from_json(value, _known(parameters, name, path)["type"], name)
@@ -80,7 +79,7 @@ def read_arguments(
 
 
 def _check_encoding(typed: Sequence[str]) -> None:
-    """Refuse text that is not UTF-8. Python represents such bytes by surrogates."""
+    """Reject arguments that are not valid UTF-8. Python represents invalid bytes as surrogates."""
     for text in typed:
         try:
             text.encode()
@@ -123,7 +122,7 @@ def _object(text: str, where: str) -> dict[str, Any]:
         raise ValueProblem(f"{where} is not JSON: {error}") from None
     if not isinstance(value, dict):
         raise ValueProblem(
-            f'{where} is {text.strip()[:40]!r}; give a JSON object of arguments by name: {{"key": ...}}'
+            f'{where} is {text.strip()[:40]!r}; expected a JSON object of named arguments: {{"key": ...}}'
         )
     return value
 

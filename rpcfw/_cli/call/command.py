@@ -1,6 +1,6 @@
 """`rpcfw call`: makes one call to a running server.
 
-The server's schema tells how, so neither stub nor interface is needed.
+It uses the server's schema, so no stub or interface is needed.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from rpcfw.generic import GenericStub, service_from_schema
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CallOptions:
-    """The options of the command. Times are in seconds.
+    """The options of `rpcfw call`.
 
     Attributes:
-        access: the server, and the metadata to send.
+        access: The server, and the metadata to send.
         method: ``Greeter.hello``, ``shop.Orders.get`` or ``shop.Orders/get``.
-        pairs: ``key=value`` arguments, or one JSON list or object with all of them.
-        arguments: a JSON object with more arguments.
-        stdin: read that JSON object from stdin.
-        raw_input: send lines of text unchanged, and bytes in chunks.
-        show_metadata: print the metadata of the reply on stderr.
-        why: print on stderr how the node was chosen and which attempts were made.
+        pairs: ``key=value`` arguments, or a single JSON list or object.
+        arguments: A JSON object with additional arguments.
+        stdin: Read that JSON object from stdin.
+        raw_input: Send lines of text unchanged, and bytes in chunks.
+        show_metadata: Print the reply's metadata on stderr.
+        why: Print the routing decisions and attempts on stderr.
     """
 
     access: Access
@@ -52,7 +52,7 @@ class CallOptions:
 
 
 def call(options: CallOptions) -> None:
-    """Make the call and print the reply, items of a stream as they arrive."""
+    """Make the call and print the reply. Stream items are printed as they arrive."""
     asyncio.run(_call(options))
 
 
@@ -62,7 +62,8 @@ async def _call(options: CallOptions) -> None:
         schema = await servers.schema(service)
         if name is None:
             raise CommandError(
-                f"{service} is a service; name a method too: {', '.join(schema['methods'])}", Exit.USAGE
+                f"{service} is a service; specify one of its methods: {', '.join(schema['methods'])}",
+                Exit.USAGE,
             )
         method = method_in(schema, name)
         try:
@@ -79,7 +80,7 @@ async def _call(options: CallOptions) -> None:
         )
         try:
             await _print_reply(stub, method, arguments, options.as_json)
-        finally:  # this matters most when the call fails
+        finally:  # the route is most useful when the call fails
             if options.why:
                 _tell_why(route, options.as_json)
         if options.show_metadata:
@@ -88,13 +89,13 @@ async def _call(options: CallOptions) -> None:
 
 
 def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallOptions) -> dict[str, Any]:
-    """The arguments by name; the client's stream is an async iterator. Raises ValueProblem."""
+    """Return the arguments by name, with a request stream as an async iterator. Raises ValueProblem."""
     stream = next((parameter for parameter in method["parameters"] if parameter.get("stream")), None)
     pairs, source = options.pairs, None
     if stream is not None:
         source, pairs = _input_of(stream, pairs, raw=options.raw_input)
     elif options.raw_input:
-        raise ValueProblem(f"--raw-input is for a stream that is sent; {method['name']} takes none")
+        raise ValueProblem(f"--raw-input requires a method that takes a stream; {method['name']} does not")
     stdin = options.stdin and (stream is None or source is not None)
     found = read_arguments(method, definitions, pairs, document=options.arguments, stdin=stdin)
     if stream is not None:
@@ -114,7 +115,7 @@ def _tell_why(route: CallRoute, as_json: bool) -> None:
     else:
         said = CallRoute()
         said.notes += [Note(note.at, as_line(note.who), as_line(note.what)) for note in route.notes]
-        say_text(str(said) or "there was nothing to decide: the call had only one endpoint")
+        say_text(str(said) or "no routing decisions were made: the call had only one endpoint")
 
 
 async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, Any], as_json: bool) -> None:
@@ -134,9 +135,9 @@ async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, A
 
 
 def _input_of(stream: Schema, pairs: Sequence[str], *, raw: bool) -> tuple[ItemInput | None, list[str]]:
-    """Separate ``name=@FILE``, the source of the client's stream, from the other arguments.
+    """Separate the request stream's ``name=@FILE`` argument from the others.
 
-    The file is None for stdin.
+    The returned input is None if the stream should be read from stdin.
     """
     given = [pair for pair in pairs if pair.partition("=")[0].strip() == stream["name"]]
     if len(given) != 1 or not given[0].partition("=")[2].startswith("@"):

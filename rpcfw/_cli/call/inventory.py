@@ -1,7 +1,6 @@
-"""The services in a registry with the state of each server: what the registry lists, combined with what the servers
-answer.
+"""Combines the services listed in a registry with the live status of each server.
 
-Neither registries nor servers are trusted: the amount of data is limited, and text is made safe for a terminal.
+Registries and servers are untrusted, so the amount of data is limited and text is sanitized for the terminal.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
 
 POLL_S = 1.25
-"""Interval between questions to a server. Servers accept one ping per second."""
+"""Interval between status requests to a server. Servers accept one ping per second."""
 NAMES_S = 5.0
-"""Interval between questions for the names of services."""
+"""Interval between requests for the list of service names."""
 MAX_SERVICES = 1000
 MAX_SERVERS = 1000
-"""The most servers to ask. Further ones are left out."""
+"""Maximum number of servers to query. The rest are omitted."""
 _AT_A_TIME = 32
 _MAX_BACKOFF_S = 0.8
 
@@ -38,13 +37,13 @@ UNREACHABLE, UNKNOWN = "UNREACHABLE", "UNKNOWN"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerState:
-    """The answer of a server.
+    """The result of querying a server's status.
 
     Attributes:
-        load: the load that its heartbeat reports; empty if the server could not be asked.
-        services: the services that it serves, with their versions.
-        reason: why it could not be asked.
-        silent: True if the server can never be asked, because it is reached by datagrams.
+        load: The load reported in its heartbeat, or empty if the query failed.
+        services: The names and versions of its services.
+        reason: Why the query failed.
+        silent: True for a datagram server, which cannot be queried.
     """
 
     load: Mapping[str, Any] = dataclasses.field(default_factory=dict)
@@ -55,14 +54,14 @@ class ServerState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """One service at one server.
+    """The status of one service on one server.
 
     Attributes:
-        registration: the entry in the registry.
-        health: SERVING, NOT_SERVING, DRAINING or UNREACHABLE. UNKNOWN if the server has not been or cannot be asked.
-        running: number of calls that the server is handling, for all its services; None if unknown.
-        lag_ms: delay of its event loop; None if unknown.
-        reason: why the service is not SERVING.
+        registration: The registry entry.
+        health: SERVING, NOT_SERVING, DRAINING or UNREACHABLE, or UNKNOWN if the server has not been queried.
+        running: Number of calls in progress across all of the server's services, or None if unknown.
+        lag_ms: The server's event loop lag, or None if unknown.
+        reason: Why the service is not SERVING.
     """
 
     registration: Registration
@@ -72,7 +71,7 @@ class Entry:
     reason: str = ""
 
     def document(self) -> dict[str, Any]:
-        """The entry as plain data."""
+        """Return the entry as JSON-compatible data."""
         said, endpoint = self.registration, self.registration.endpoint
         return {
             "service": said.service,
@@ -90,7 +89,7 @@ class Entry:
 
 
 class StatusClients:
-    """Connections that ask servers for their state. Use it as ``async with``."""
+    """An async context manager that holds the connections used to query server status."""
 
     def __init__(self, timeout_s: float, transports: Mapping[str, Transport] | None = None) -> None:
         self._timeout_s = timeout_s
@@ -109,7 +108,7 @@ class StatusClients:
         await asyncio.gather(*(client.close() for client in clients))
 
     async def ask(self, endpoint: Endpoint) -> ServerState:
-        """Ask a server for its state. Never raises: a server that cannot be reached has a state too."""
+        """Query a server's status. Connection errors are reported in the result instead of being raised."""
         if endpoint.scheme == "udp":
             return ServerState(reason="a server that is reached by datagrams cannot be asked", silent=True)
         try:
@@ -152,9 +151,9 @@ async def take_inventory(
     where: str,
     transports: Mapping[str, Transport] | None = None,
 ) -> list[Entry]:
-    """List these services, or all, with the state of each server.
+    """List the named services, or all services, with the status of each server.
 
-    Raises RpcError if the registry cannot be asked, or does not list the names of services.
+    Raises RpcError if the registry is unavailable or does not support listing services.
     """
     wanted = names or await service_names(registry, timeout_s, where)
     snapshots = await asyncio.gather(*(first_snapshot(registry, name, timeout_s, where) for name in wanted))
@@ -167,21 +166,20 @@ async def take_inventory(
 
 
 async def service_names(registry: Registry, timeout_s: float, where: str) -> list[str]:
-    """Ask a registry for the names of its services. Raises RpcError."""
+    """Return the service names in a registry. Raises RpcError if the request fails."""
     try:
         async with asyncio.timeout(timeout_s):
             return sorted(await registry.services())[:MAX_SERVICES]
     except TimeoutError:
         problem = registry.problem or f"it did not answer within {timeout_s:g} s"
-        raise RpcError(rpcfw.Code.UNAVAILABLE, f"nothing can be learnt from {where}: {problem}") from None
+        raise RpcError(rpcfw.Code.UNAVAILABLE, f"cannot query {where}: {problem}") from None
 
 
 class LiveInventory:
-    """An inventory that stays current. Use it as ``async with`` and iterate over it: each change and each poll gives a
-    new list.
+    """An inventory that updates continuously.
 
-    Entering raises RpcError if the registry does not list the names of services. If the registry cannot be reached,
-    entering waits for it.
+    Enter it with ``async with``, then iterate over it to get a new list after each change or poll. Entering raises
+    RpcError if the registry does not support listing services. An unreachable registry is retried.
     """
 
     def __init__(
@@ -207,12 +205,12 @@ class LiveInventory:
 
     @property
     def problem(self) -> str:
-        """Why the list may be out of date, as a sentence; empty if it is not."""
+        """The reason why the list may be out of date, or an empty string."""
         return self._problem or self._registry.problem
 
     @property
     def silent(self) -> bool:
-        """Whether the registry has not answered yet, so that an empty list means nothing."""
+        """Whether the registry has yet to answer, in which case an empty list is not meaningful."""
         unheard = [name for name in self._names if name not in self._listed]
         return bool(unheard) if self._names else bool(self._problem and not self._listed)
 
@@ -277,7 +275,7 @@ class LiveInventory:
                 self._news.set()
 
     async def _ask_these(self, endpoints: Mapping[str, Endpoint]) -> None:
-        """Keep asking the servers that are listed now, and stop asking the others."""
+        """Start polling newly listed servers, and stop polling those that were removed."""
         for address in [address for address in self._asking if address not in endpoints]:
             self._asking.pop(address).cancel()
             self._states.pop(address, None)
@@ -297,7 +295,7 @@ class LiveInventory:
 
 
 def _changed(before: ServerState, after: ServerState) -> bool:
-    """Whether a change is worth showing at once instead of at the next poll."""
+    """Return whether a change should be shown immediately instead of at the next poll."""
     told = [(bool(a.reason), a.load.get("draining"), a.load.get("unhealthy")) for a in (before, after)]
     return told[0] != told[1]
 
@@ -315,7 +313,7 @@ def entry_of(registration: Registration, state: ServerState | None) -> Entry:
     if state.reason:
         return Entry(registration, UNKNOWN if state.silent else UNREACHABLE, reason=state.reason)
     load, name = state.load, registration.service
-    if not registration.version:  # registries that people write by hand have no versions
+    if not registration.version:  # manually maintained registries have no versions
         registration = dataclasses.replace(registration, version=state.services.get(name, ""))
     running, lag_s = load.get("running"), load.get("lag_s")
     unhealthy = load.get("unhealthy")

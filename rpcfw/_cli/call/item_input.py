@@ -1,7 +1,7 @@
-"""Reading the items of a stream that a command sends, from stdin or a file.
+"""Reads the items of a request stream from stdin or a file.
 
-A stream of text takes plain lines; all other streams take one JSON value per line. If the first line of a text stream
-is a JSON string, all lines are read as JSON, so that the output of another program can be piped in.
+Text streams take plain lines, and all other streams take one JSON value per line. If the first line of a text stream is
+a JSON string, every line is parsed as JSON, so that the output of another command can be piped in.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from rpcfw._core.interface import Schema
 from rpcfw._core.text.text_input import TextError, lines_of
 
 _AHEAD = 64
-"""Number of lines read ahead of the server."""
+"""Maximum number of lines to read ahead."""
 _PIECE_BYTES = 64 * 1024
 Read = Callable[[int], bytes]
 
 
 class ItemInput:
-    """The source of a stream's items.
+    """The source of a request stream's items.
 
     Args:
-        name: for errors: ``stdin``, or the path of the file.
-        opened: opens the file. It is called in a thread.
-        raw: send lines of text unchanged, even in quotes, and bytes in chunks of any size.
+        name: ``stdin`` or the file's path, for error messages.
+        opened: Opens the file. It is called in a thread.
+        raw: Send lines of text unchanged, including quotes, and bytes in chunks of any size.
     """
 
     def __init__(self, name: str, opened: Callable[[], AbstractContextManager[Any]], *, raw: bool) -> None:
@@ -43,21 +43,21 @@ class ItemInput:
 
     @classmethod
     def of_stdin(cls, *, raw: bool) -> ItemInput:
-        """This process's stdin."""
-        # Without the buffer: at exit, the interpreter would wait for its lock as long as a terminal sends nothing.
+        """Create an input that reads from stdin."""
+        # Bypass the buffer. Otherwise the interpreter would block on its lock at exit until the terminal sends input.
         source: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
         return cls("stdin", lambda: contextlib.nullcontext(source), raw=raw)
 
     @classmethod
     def of_file(cls, path: str, *, raw: bool) -> ItemInput:
-        """A file or a named pipe. Raises ValueProblem if it does not exist."""
+        """Create an input that reads a file or named pipe. Raises ValueProblem if it does not exist."""
         file = Path(path).expanduser()
         if not file.exists() or file.is_dir():
-            raise ValueProblem(f"@{path}: no such file; name a file after the @")
+            raise ValueProblem(f"@{path}: no such file; @ must be followed by a file path")
         return cls(path, lambda: io.FileIO(file), raw=raw)
 
     def items(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
-        """The items as they are sent. Iterating raises CommandError naming the line that does not fit."""
+        """Return an iterator of items in wire form. It raises CommandError with the line number for invalid input."""
         if self._name == "stdin" and sys.stdin.isatty():
             form = "line of text" if _is_text(schema) else "JSON value per line"
             say(f"reading items from this terminal, one {form}; end with Ctrl-D")
@@ -66,13 +66,13 @@ class ItemInput:
         if _is_text(schema):
             return self._texts(reader, schema)
         if self._raw:
-            raise CommandError("--raw-input is for streams of text or bytes; leave it out here", Exit.USAGE)
+            raise CommandError("--raw-input can only be used with streams of text or bytes", Exit.USAGE)
         return self._values(reader, schema, self._lines())
 
     async def _texts(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
         """Read plain lines, or JSON strings if the first line is one."""
         is_first = True
-        # the text after the last line break is an empty line too, so report one only when another line follows
+        # a trailing newline produces an empty last line, so emit empty lines only when another line follows
         empty = 0
         async with contextlib.aclosing(self._lines()) as lines:  # type: ignore[type-var]  # a generator
             async for number, line in lines:
@@ -110,7 +110,9 @@ class ItemInput:
         except TextError as error:
             fix = "write one value per line, text in double quotes"
             if _is_text(schema):
-                fix = "the first line is, so all have to be; --raw-input sends each line as text"
+                fix = (
+                    "if the first line is JSON, every line must be JSON; --raw-input sends each line as text"
+                )
             message = f"line {number} of {self._name} is not JSON ({error.reason}); {fix}"
             raise CommandError(message, Exit.USAGE) from None
         except ValueProblem as problem:
@@ -123,16 +125,16 @@ class ItemInput:
             yield number, line
 
     async def _read(self, parts_of: Callable[[Read], Iterator[Any]]) -> AsyncIterator[Any]:
-        """Yield parts as they arrive.
+        """Yield parts of the input as they arrive.
 
-        A thread reads, because nothing else works for files, pipes and terminals alike.
+        Reading happens in a thread, which is the only approach that works for files, pipes and terminals.
         """
         loop = asyncio.get_running_loop()
         parts: asyncio.Queue[tuple[Any, CommandError | None]] = asyncio.Queue()
         room = threading.Semaphore(_AHEAD)
 
         def read() -> None:
-            # the loop is closed, so nothing reads the rest
+            # raised if the event loop has closed, in which case the remaining input is not needed
             with contextlib.suppress(RuntimeError, ValueError):
                 end = CommandError("")
                 try:

@@ -43,9 +43,9 @@ _SPARED = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
 """Columns to leave out in a narrow terminal, in this order."""
 _GAP = 3
 _NOTE_WIDTH = 40
-"""Width that stays reserved for reasons, if there are any."""
+"""Width reserved for the NOTE column if it has any content."""
 _LONGEST = 60
-"""Longest text of a cell. Text from the network may have any length."""
+"""Maximum length of a cell, since text from the network can be arbitrarily long."""
 
 
 def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
@@ -80,7 +80,7 @@ def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: 
 
 
 async def _registry_at(access: Access, timeout_s: float) -> Registry:
-    """Open the registry, or make one that lists the services of the server at this URL."""
+    """Open the registry at the URL. For a server URL, return a static registry of that server's services."""
     if not access.url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
         return opened(access.url)
     async with TargetServers(access, timeout_s) as servers:
@@ -104,7 +104,7 @@ async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> No
 
 
 async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
-    """For a file or a pipe: print the table again whenever something other than the load has changed."""
+    """Reprint the table whenever something other than the load changes. Used if stdout is not a terminal."""
     told: object = None
     async for entries in live:
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
@@ -134,22 +134,20 @@ async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> N
 
 
 def _state(live: LiveInventory, url: str) -> str:
-    """The registry, and why its list may be out of date."""
+    """Return the registry's URL, with the reason why its list may be out of date."""
     if live.problem:
-        return f"{shown(url)} cannot be asked: {live.problem}"
+        return f"{shown(url)} is unavailable: {live.problem}"
     return f"{shown(url)} has not answered yet" if live.silent else shown(url)
 
 
 def _footing(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
     servers = len({entry.registration.endpoint.address for entry in entries})
     time = f"{datetime.datetime.now().astimezone():%H:%M:%S}"
-    return (
-        f"{time}  {shown(url)}  {servers} servers{'  ' + live.problem if live.problem else ''}  Ctrl-C ends"
-    )
+    return f"{time}  {shown(url)}  {servers} servers{'  ' + live.problem if live.problem else ''}  Ctrl-C to quit"
 
 
 def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
-    """Headers and rows, with as many columns as fit into the terminal."""
+    """Return the headers and rows, with as many columns as fit in the terminal."""
     columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
     note = min(_NOTE_WIDTH, max(map(len, columns[-1])))
@@ -187,7 +185,7 @@ def _since(seconds: float) -> str:
 
 
 def _fit(text: str, longest: int) -> str:
-    """Text from the network as one line of limited length."""
+    """Sanitize untrusted text and truncate it to one line of at most `longest` characters."""
     plain = as_cell(text)
     return plain if len(plain) <= longest else f"{plain[: longest - 3]}..."
 
@@ -202,6 +200,6 @@ def _named(error: RpcError, url: str) -> Exception:
     if error.code is not Code.UNIMPLEMENTED:
         return error
     return CommandError(
-        f"{shown(url)} does not list its services; name those you mean: rpcfw services SERVICE --registry URL",
+        f"{shown(url)} does not list its services; specify them by name: rpcfw services SERVICE --registry URL",
         Exit.USAGE,
     )

@@ -35,7 +35,7 @@ def list_services(access: Access, *, as_json: bool, timeout_s: float) -> None:
 
 
 def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool, timeout_s: float) -> None:
-    """Print a service, one of its methods, or everything that the server has."""
+    """Print one service, one method, or all of the server's services."""
 
     async def ask() -> tuple[list[Schema], str | None]:
         async with TargetServers(access, timeout_s, tells=not as_json) as servers:
@@ -47,7 +47,8 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
     schemas, method = asyncio.run(ask())
     if as_schema and method is not None:
         raise CommandError(
-            f"--schema is of a whole service: rpcfw describe {schemas[0]['service']} --schema", Exit.USAGE
+            f"--schema applies to a whole service, not a method: rpcfw describe {schemas[0]['service']} --schema",
+            Exit.USAGE,
         )
     if as_schema:
         put_text(to_json(document_of(schemas), indent=2))
@@ -58,7 +59,7 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
 
 
 def method_in(schema: Schema, name: str) -> Schema:
-    """The schema of a method. Raises CommandError naming the methods that exist."""
+    """Return a method's schema. Raises CommandError, listing the available methods, if it does not exist."""
     found: Schema | None = schema["methods"].get(name)
     if found is None:
         known = ", ".join(schema["methods"])

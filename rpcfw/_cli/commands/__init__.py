@@ -1,1 +1,1 @@
-"""The arguments, options and help of each command. The modules that do the work are imported when a command runs."""
+"""The arguments, options and help text of each command. Implementations are imported only when a command runs."""

@@ -20,14 +20,14 @@ DEFAULT_SECONDS = 10.0
 DEFAULT_WARM_UP_S = 1.0
 DEFAULT_IN_FLIGHT = 64
 DEFAULT_BOUND = 10_000
-"""The most calls in flight in an open loop. They take about 50 MB."""
+"""Default limit on calls in flight in an open loop. That many calls use about 50 MB."""
 
 
 @asks_server()
-def bench(  # noqa: PLR0913  # an option each
+def bench(  # noqa: PLR0913  # one parameter per option
     place: Annotated[
         str | None,
-        typer.Argument(metavar="[URL]", help="The server to call, as --endpoint names it."),
+        typer.Argument(metavar="[URL]", help="The server to call. Same as --endpoint."),
     ] = None,
     method: Annotated[
         str | None,
@@ -42,7 +42,7 @@ def bench(  # noqa: PLR0913  # an option each
             *("--in-flight", "-n"),
             min=1,
             metavar="N",
-            help=f"Calls in progress all the time; with --rate the most there may be. Default: {DEFAULT_IN_FLIGHT}, "
+            help=f"Number of concurrent calls, or their upper limit with --rate. Default: {DEFAULT_IN_FLIGHT}, "
             f"with --rate {DEFAULT_BOUND:,}",
         ),
     ] = None,
@@ -53,7 +53,7 @@ def bench(  # noqa: PLR0913  # an option each
             min=0.001,
             max=1e7,
             metavar="R",
-            help="Start this number of calls per second, however slow the replies are.",
+            help="Start this many calls per second, regardless of latency.",
         ),
     ] = None,
     seconds: Annotated[
@@ -63,7 +63,7 @@ def bench(  # noqa: PLR0913  # an option each
             min=0.001,
             max=1e6,
             metavar="S",
-            help=f"How long new calls start. Default: {DEFAULT_SECONDS:g}, with --calls no limit",
+            help=f"Duration of the test. Default: {DEFAULT_SECONDS:g}, or unlimited with --calls",
         ),
     ] = None,
     calls: Annotated[
@@ -76,17 +76,17 @@ def bench(  # noqa: PLR0913  # an option each
             min=0.0,
             max=1e6,
             metavar="S",
-            help=f"Call for this time first, without counting. Default: {DEFAULT_WARM_UP_S:g}, with --calls 0",
+            help=f"Warm-up time, which is not measured. Default: {DEFAULT_WARM_UP_S:g}, or 0 with --calls",
         ),
     ] = None,
     timeout: Annotated[
         float | None,
         typer.Option(
-            "--timeout", "-t", min=0.001, max=40_000, metavar="SECONDS", help="How long a call may take."
+            "--timeout", "-t", min=0.001, max=40_000, metavar="SECONDS", help="Timeout for each call."
         ),
     ] = None,
     connections: Annotated[
-        int, typer.Option("--connections", min=1, max=10_000, metavar="N", help="To each server.")
+        int, typer.Option("--connections", min=1, max=10_000, metavar="N", help="Connections per server.")
     ] = 1,
     processes: Annotated[
         int,
@@ -95,7 +95,7 @@ def bench(  # noqa: PLR0913  # an option each
             min=1,
             max=256,
             metavar="N",
-            help="Share the load among processes, each with connections of its own.",
+            help="Number of client processes, each with its own connections.",
         ),
     ] = 1,
     interface: Annotated[
@@ -103,29 +103,28 @@ def bench(  # noqa: PLR0913  # an option each
         typer.Option(
             "--interface",
             metavar="MODULE:CLASS",
-            help="Call through typed stubs of this interface, so that its messages are built and read.",
+            help="Call through typed stubs of this interface, to include the cost of building its message objects.",
         ),
     ] = None,
     args: ArgsOption = None,
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Put load on a method, and report latencies, rates and errors.
+    """Load test a method and report latency, throughput and errors.
 
-    The method and its arguments are given as for rpcfw call, and are the same in
-    every call. A streamed reply is read to its end. If neither --timeout nor the
-    interface limits it, it is cut off 10 s after the end of --seconds. Failed calls
-    are not retried.
+    Specify the method and its arguments as for rpcfw call. Every call uses the same
+    arguments, and failed calls are not retried. Streamed replies are read to the end. A
+    stream without a timeout, from --timeout or the interface, is cancelled 10 s after
+    --seconds has elapsed.
 
-    --in-flight N is a closed loop: N calls are always in progress, which shows how
-    much a server can do at most. --rate R is an open loop: calls start on schedule
-    however slow the replies are, and latency counts from the scheduled time, which
-    shows what clients experience at that rate. Calls that cannot start, because too
-    many are in flight, are reported.
+    Use --in-flight N to measure maximum throughput. It keeps N calls in progress at all
+    times (a closed loop). Use --rate R to measure latency at a given load. It starts
+    calls on a fixed schedule and measures latency from the scheduled time (an open
+    loop). Calls that are skipped because too many are in flight are reported.
 
-    Ctrl-C ends the load and reports what was measured so far. The exit code is 1 if
-    no call succeeded, and 4 if the server refuses the first call for a reason that
-    applies to all.
+    Press Ctrl-C to stop early and print the results so far. The exit code is 1 if no
+    call succeeded, or 4 if the server rejects the first call with an error that would
+    affect every call.
 
     Examples:
       rpcfw bench shop.Orders.get order_id=7

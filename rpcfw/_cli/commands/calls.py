@@ -1,4 +1,4 @@
-"""The arguments, options and help of `rpcfw call`, `list`, `describe` and `services`, which talk to running servers."""
+"""The arguments, options and help of `rpcfw call`, `list`, `describe` and `services`."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ _RegistryOption = Annotated[
         *("--registry", "-r"),
         **SERVER_PANEL,
         metavar="URL",
-        help=f"The registry to ask. Default: {REGISTRY_VARIABLE} or {ENDPOINT_VARIABLE} of the environment, "
-        f"else {DEFAULT_REGISTRY}",
+        help=f"The registry to query. Default: ${REGISTRY_VARIABLE} or ${ENDPOINT_VARIABLE} if set, "
+        f"otherwise {DEFAULT_REGISTRY}",
     ),
 ]
 _LoneServerOption = Annotated[
@@ -42,13 +42,13 @@ _LoneServerOption = Annotated[
         *("--endpoint", "-e"),
         **SERVER_PANEL,
         metavar="URL",
-        help="Like --registry; a single server is possible too.",
+        help="Like --registry, but also accepts a single server.",
     ),
 ]
 
 
 @asks_server()
-def call(  # noqa: PLR0913  # an option each
+def call(  # noqa: PLR0913  # one parameter per option
     method: MethodArgument,
     arguments: ValuesArgument = None,
     *,
@@ -64,7 +64,7 @@ def call(  # noqa: PLR0913  # an option each
     timeout: Annotated[
         float | None,
         typer.Option(
-            "--timeout", "-t", min=0.001, max=40_000, metavar="SECONDS", help="How long the call may take."
+            "--timeout", "-t", min=0.001, max=40_000, metavar="SECONDS", help="Timeout for the call."
         ),
     ] = None,
     show_metadata: Annotated[
@@ -73,22 +73,23 @@ def call(  # noqa: PLR0913  # an option each
     why: Annotated[
         bool,
         typer.Option(
-            "--why", help="Print which router, balancer, breaker or retry decided what, and why, on stderr."
+            "--why", help="Print routing, load balancing, circuit breaker and retry decisions on stderr."
         ),
     ] = False,
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Call a method of a running server. The server's schema says how.
+    """Call a method on a running server.
 
-    Values are read by the declared type: numbers, true or false, text without
-    quotes, JSON for lists and messages. Bytes are text or base64:...;
-    KEY=@FILE reads bytes or JSON from a file. null is None where None is allowed.
+    Arguments are parsed according to the types in the server's schema. Write numbers,
+    true, false and strings without quotes, and lists and messages as JSON. Write bytes
+    as text or base64:DATA, and None as null. Use KEY=@FILE to read bytes or JSON from a
+    file.
 
-    A reply that is text is printed unchanged, all others as JSON. --json prints
-    everything as one line of JSON. The items of a stream are printed as they
-    arrive, one line of JSON each. If the method takes a stream, its items are read
-    from stdin, or from a file with KEY=@FILE: one per line, as text or as JSON.
+    A string reply is printed as is, and any other reply as JSON. With --json, every
+    reply is printed as one line of JSON. Stream items are printed as they arrive, one
+    line of JSON each. If the method takes a stream, its items are read from stdin or
+    from KEY=@FILE, one per line, as text or JSON.
 
     Examples:
       rpcfw call Greeter.hello name=Ada
@@ -124,7 +125,7 @@ def call(  # noqa: PLR0913  # an option each
 @asks_server()
 def list_services(
     place: Annotated[
-        str | None, typer.Argument(metavar="[URL]", help="The server to ask, as --endpoint names it.")
+        str | None, typer.Argument(metavar="[URL]", help="The server to query. Same as --endpoint.")
     ] = None,
     *,
     server: ServerOptions,
@@ -134,8 +135,8 @@ def list_services(
 ) -> None:
     """List the services of a running server.
 
-    With a registry, list all services in it. rpcfw services shows which servers
-    offer them.
+    If the URL is a registry, all registered services are listed. Use rpcfw services to
+    see which servers provide them.
 
     Examples:
       rpcfw list
@@ -149,27 +150,29 @@ def list_services(
 
 
 @asks_server()
-def describe(  # noqa: PLR0913  # an option each
+def describe(  # noqa: PLR0913  # one parameter per option
     name: Annotated[
         str | None,
-        typer.Argument(metavar="[URL]", help="The server to ask, as --endpoint names it."),
+        typer.Argument(metavar="[URL]", help="The server to query. Same as --endpoint."),
     ] = None,
     rest: Annotated[
         str | None,
-        typer.Argument(metavar="[SERVICE[.METHOD]]", help="By default everything the server has."),
+        typer.Argument(
+            metavar="[SERVICE[.METHOD]]", help="The service or method to show. Default: all services"
+        ),
     ] = None,
     *,
     server: ServerOptions,
     timeout: TimeoutOption = 5.0,
     schema: Annotated[
-        bool, typer.Option("--schema", help="Print the schema, as rpcfw check reads it.")
+        bool, typer.Option("--schema", help="Print the schema in the format that rpcfw check reads.")
     ] = False,
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Show the methods of a running server as Python, with documentation and messages.
+    """Show a server's methods, message types and documentation as Python code.
 
-    --schema prints the same as plain data.
+    Use --schema to print the same information as a JSON schema file.
 
     Examples:
       rpcfw describe shop.Orders
@@ -181,18 +184,22 @@ def describe(  # noqa: PLR0913  # an option each
 
         place, names = split_url([name, rest])
         if len(names) > 1:
-            message = f"{names[0]!r} is no URL, such as tcp://127.0.0.1:7000; describe one service at a time"
+            message = (
+                f"{names[0]!r} is not a URL such as tcp://127.0.0.1:7000; describe one service at a time"
+            )
             raise CommandError(message, Exit.USAGE)
         chosen = names[0] if names else None
         describe_services(chosen, server.access(place), as_json=json, as_schema=schema, timeout_s=timeout)
 
 
 @asks_server(registry=_RegistryOption, endpoint=_LoneServerOption)
-def services(  # an option each
+def services(  # one parameter per option
     names: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[URL] [SERVICE...]", help="By default all that are listed.", show_default=False
+            metavar="[URL] [SERVICE...]",
+            help="The services to show. Default: all registered services",
+            show_default=False,
         ),
     ] = None,
     *,
@@ -211,11 +218,11 @@ def services(  # an option each
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Show the servers in a registry, with their services and their state.
+    """Show the servers in a registry, with their services and status.
 
-    Each server is asked for its health, the number of calls in progress and the lag
-    of its event loop. If a server cannot be reached, the reason is shown. --json
-    prints one document, with --watch one per line.
+    Each server is queried for its health, its number of running calls and its event
+    loop lag. If a server is unreachable, the reason is shown. --json prints one JSON
+    document, or one per line with --watch.
 
     Examples:
       rpcfw services

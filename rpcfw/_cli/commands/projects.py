@@ -13,11 +13,12 @@ from rpcfw._cli.output import reporting
 
 def new(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Name of the folder and, capitalised, of the service.")
+        str,
+        typer.Argument(metavar="NAME", help="Name of the project directory. The service is named after it."),
     ],
     debug: DebugOption = False,
 ) -> None:
-    """Create a small project that runs as it is: interface, server, client, tests.
+    """Create a runnable project with an interface, a server, a client and tests.
 
     Existing files are never overwritten.
 
@@ -31,7 +32,7 @@ def new(
         write_project(name, Path())
 
 
-def gen(  # noqa: PLR0913  # an option each
+def gen(  # noqa: PLR0913  # one parameter per option
     target: Annotated[
         str,
         typer.Argument(
@@ -45,15 +46,16 @@ def gen(  # noqa: PLR0913  # an option each
         bool, typer.Option("--check", help="Write nothing; exit with 5 if something would change.")
     ] = False,
     schema: Annotated[
-        bool, typer.Option("--schema", help="Print the schema instead, as rpcfw check reads it.")
+        bool, typer.Option("--schema", help="Print the schema for rpcfw check instead of generating code.")
     ] = False,
     width: WidthOption = 110,
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Generate client stubs, async and blocking, and server skeletons for interfaces.
+    """Generate async and blocking client stubs and server skeletons from interfaces.
 
-    Commit the generated files. In CI, gen --check fails if they are stale.
+    Commit the generated files, and run rpcfw gen --check in CI to detect when they are
+    out of date.
 
     Examples:
       rpcfw gen shop.contract -o shop/stubs
@@ -74,13 +76,15 @@ def check(
     old: Annotated[
         str, typer.Argument(metavar="OLD", help="A module, a package, a folder, or a schema file (*.json).")
     ],
-    new: Annotated[str, typer.Argument(metavar="NEW", help="The same for the new version.")],
+    new: Annotated[
+        str, typer.Argument(metavar="NEW", help="The new version, in any of the forms that OLD accepts.")
+    ],
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Compare two versions of interfaces, and show which changes break compatibility.
+    """Compare two versions of your interfaces and report breaking changes.
 
-    A change is safe if old and new clients work with old and new servers.
+    A change is safe if old and new clients both work with old and new servers.
 
     Examples:
       rpcfw check released.json shop.contract

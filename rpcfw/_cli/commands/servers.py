@@ -1,4 +1,4 @@
-"""The arguments, options and help of `rpcfw run` and `rpcfw registry`, which serve."""
+"""The arguments, options and help of `rpcfw run` and `rpcfw registry`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ DEFAULT_REGISTRY_ENDPOINT = "tcp://127.0.0.1:7400"
 """Where `rpcfw registry` listens by default."""
 
 
-def run(  # noqa: PLR0913  # an option each
+def run(  # noqa: PLR0913  # one parameter per option
     target: Annotated[
         str,
         typer.Argument(
-            metavar="TARGET", help="A file or module, or one thing in it: app.py, shop.server, app.py:Shop."
+            metavar="TARGET", help="A file or module, or an object in it: app.py, shop.server, app.py:Shop."
         ),
     ],
     listen: Annotated[
@@ -31,7 +31,7 @@ def run(  # noqa: PLR0913  # an option each
         ),
     ] = None,
     workers: Annotated[
-        int, typer.Option("--workers", "-w", min=1, metavar="N", help="Processes that share the port.")
+        int, typer.Option("--workers", "-w", min=1, metavar="N", help="Number of worker processes.")
     ] = 1,
     worker_timeout: Annotated[
         float | None,
@@ -41,18 +41,18 @@ def run(  # noqa: PLR0913  # an option each
         ),
     ] = None,
     dev: Annotated[
-        bool, typer.Option("--dev", help="Send tracebacks to callers. Not in production.")
+        bool, typer.Option("--dev", help="Send tracebacks to callers. For development only.")
     ] = False,
     grace: Annotated[
         float | None,
         typer.Option(
             min=0.0,
             metavar="SECONDS",
-            help="How long calls may take to end after SIGTERM. Default: the server's own setting, or 10",
+            help="Time allowed for running calls to finish after SIGTERM. Default: the server's own setting, or 10",
         ),
     ] = None,
     uvloop: Annotated[
-        bool | None, typer.Option("--uvloop/--no-uvloop", help="Default: uvloop where it is installed.")
+        bool | None, typer.Option("--uvloop/--no-uvloop", help="Default: uvloop if it is installed.")
     ] = None,
     register: Annotated[
         list[str] | None,
@@ -72,45 +72,57 @@ def run(  # noqa: PLR0913  # an option each
         ),
     ] = None,
     weight: Annotated[
-        int | None, typer.Option("--weight", min=0, metavar="N", help="Its share of calls. Default: 100")
+        int | None,
+        typer.Option(
+            "--weight", min=0, metavar="N", help="Load balancing weight of this server. Default: 100"
+        ),
     ] = None,
     label: Annotated[
         list[str] | None,
-        typer.Option("--label", metavar="KEY=VALUE", help="For routers, such as zone=a; may be repeated."),
+        typer.Option(
+            "--label", metavar="KEY=VALUE", help="A label for routing, such as zone=a; may be repeated."
+        ),
     ] = None,
     probes: Annotated[
-        str, typer.Option("--probes", metavar="HOST:PORT", help="Answer /livez and /readyz over HTTP there.")
+        str,
+        typer.Option(
+            "--probes",
+            metavar="HOST:PORT",
+            help="Serve the HTTP health checks /livez and /readyz on this address.",
+        ),
     ] = "",
     metrics: Annotated[
-        str, typer.Option("--metrics", metavar="HOST:PORT", help="Serve /metrics for Prometheus there.")
+        str,
+        typer.Option("--metrics", metavar="HOST:PORT", help="Serve /metrics for Prometheus on this address."),
     ] = "",
     reload: Annotated[
         bool,
-        typer.Option("--reload", help="Restart when a source file changes. Not in production."),
+        typer.Option("--reload", help="Restart when a source file changes. For development only."),
     ] = False,
     debug: DebugOption = False,
 ) -> None:
-    """Serve what a file or module defines.
+    """Serve the services defined in a file or module.
 
-    After a colon, name a decorated class, an instance, a list of these, a
-    rpcfw.Server, or a function without parameters (async or not) that returns one
-    of them. Without a name, the rpcfw.Server at the top level of the module is
-    served or, if it has none, every service class that the module defines.
+    By default, this runs the rpcfw.Server at the top level of the module. If there is
+    none, it serves every service class that the module defines. To choose what to
+    serve, use MODULE:NAME, where NAME is a service class, an instance, a list of these,
+    an rpcfw.Server, or a sync or async function that takes no arguments and returns one
+    of them.
 
-    A server keeps its middleware, limits and endpoints. --listen, --grace and
-    --dev override its own settings.
+    An rpcfw.Server keeps its middleware, limits and endpoints. --listen, --grace and
+    --dev override its settings.
 
-    An implementation that is an async context manager is entered before the
-    first call and left after the last, in each worker. A function decorated with
-    @contextlib.asynccontextmanager may yield what to serve.
+    If a service is an async context manager, each worker enters it before the first
+    call and exits it after the last. NAME can also be a function decorated with
+    @contextlib.asynccontextmanager that yields the object to serve.
 
-    SIGTERM or Ctrl-C drains the server: calls in progress end, and clients send new
-    ones elsewhere. A second signal ends it at once. --workers N starts N processes
-    on one port, and restarts those that crash.
+    SIGTERM or Ctrl-C starts a graceful shutdown: running calls finish, and clients send
+    new calls to other servers. A second signal exits immediately. --workers N starts N
+    processes on the same port and restarts any that crash.
 
-    With --register, clients find the server by the names of its services. It
-    registers once it accepts calls, and unregisters before it drains. Workers are
-    registered as one server.
+    With --register, clients can discover the server by service name. The server
+    registers once it accepts calls, and deregisters before it shuts down. All workers
+    are registered as one server.
 
     Examples:
       rpcfw run app.py
@@ -132,7 +144,7 @@ def run(  # noqa: PLR0913  # an option each
             target, listen or [], grace, dev, uvloop, debug, registration, metrics, reload, worker_timeout
         )
         if reload and workers > 1:
-            raise CommandError("--reload is for one process: leave out --workers", Exit.USAGE)
+            raise CommandError("--reload cannot be combined with --workers", Exit.USAGE)
         if worker_timeout is not None and not worker_timeout > 0:
             raise CommandError(
                 f"--worker-timeout {worker_timeout:g} must be more than 0 seconds; omit it for no timeout",
@@ -148,7 +160,7 @@ def run(  # noqa: PLR0913  # an option each
             run_workers(chosen, workers)
 
 
-def registry(  # an option each
+def registry(  # one parameter per option
     listen: Annotated[
         list[str] | None,
         typer.Option(
@@ -163,14 +175,14 @@ def registry(  # an option each
             min=0.1,
             max=86_400,
             metavar="SECONDS",
-            help="When registrations expire if their server does not renew them.",
+            help="Time after which a registration expires unless it is renewed.",
         ),
     ] = 10.0,
     peers: Annotated[
         str,
         typer.Option(
             metavar="HOST:PORT,...",
-            help="Replicate the registry: the addresses of all members, three or five, the same list at each.",
+            help="Replicate the registry: the addresses of all three or five members. Use the same list on each.",
         ),
     ] = "",
     data: Annotated[
@@ -184,15 +196,16 @@ def registry(  # an option each
     ] = "",
     debug: DebugOption = False,
 ) -> None:
-    """Serve rpcfw's own registry, where servers register and clients find them.
+    """Run the built-in service registry.
 
-    A single registry keeps nothing on disk. While it is down, calls continue, and
+    A standalone registry keeps nothing on disk. Calls continue while it is down, and
     servers register again as soon as it is back.
 
-    With --peers, three or five registries act as one: any of them answers for all,
-    a name has one owner, and a minority may fail. Servers and clients name all.
+    With --peers, three or five members form a replicated registry. Any member can
+    answer requests, each name has a single owner, and a minority of members may fail.
+    List all members in the registry URL of your servers and clients.
 
-    SIGTERM or Ctrl-C ends it, as for rpcfw run.
+    SIGTERM or Ctrl-C starts a graceful shutdown, as for rpcfw run.
 
     Examples:
       rpcfw registry

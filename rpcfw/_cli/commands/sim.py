@@ -26,11 +26,11 @@ app = typer.Typer(
 
 @app.callback()
 def options() -> None:
-    """With a callback, `run` stays a subcommand although it is the only one. The help text is that of `app`."""
+    """Keep `run` a subcommand. Without a callback, Typer would merge a single command into its group."""
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
-def run(  # noqa: PLR0913  # an option each
+def run(  # noqa: PLR0913  # one parameter per option
     target: Annotated[
         str,
         typer.Argument(
@@ -47,7 +47,7 @@ def run(  # noqa: PLR0913  # an option each
     ] = None,
     jobs: Annotated[
         int | None,
-        typer.Option("--jobs", "-j", min=1, metavar="N", help="Processes. Default: one per processor."),
+        typer.Option("--jobs", "-j", min=1, metavar="N", help="Number of processes. Default: one per CPU."),
     ] = None,
     limit_s: Annotated[
         float | None,
@@ -72,14 +72,14 @@ def run(  # noqa: PLR0913  # an option each
     json: JsonOption = False,
     debug: DebugOption = False,
 ) -> None:
-    """Run a scenario with many seeds, or replay one of them.
+    """Run a scenario with many seeds, or replay one seed.
 
-    A scenario is an async function that takes a Simulation of rpcfw.testing. It
-    sets up hosts, injects faults, and asserts what must hold. The same seed gives
-    the same run, in every process.
+    A scenario is an async function that takes an rpcfw.testing.Simulation. It sets up
+    hosts, injects faults and makes assertions. Runs are deterministic: the same seed
+    always produces the same result.
 
-    Failing seeds are listed, each with the command that replays it, and the exit
-    code is 1. A failing replay prints the end of its timeline.
+    If any seed fails, the exit code is 1 and each failing seed is listed with the
+    command to replay it. A failing replay prints the end of its timeline.
 
     Examples:
       rpcfw sim run shop.py:partition --seeds 1000 --jobs 2
@@ -93,12 +93,12 @@ def run(  # noqa: PLR0913  # an option each
         if seed is None:
             if trace or html is not None:
                 option = "--trace" if trace else "--html"
-                raise CommandError(f"{option} is about one run: say which with --seed SEED", Exit.USAGE)
+                raise CommandError(f"{option} applies to a single run and requires --seed SEED", Exit.USAGE)
             begin = first or 0
             numbers = range(begin, begin + (seeds or DEFAULT_SEEDS))
             scenarios.play_many(target, numbers, jobs=jobs, as_json=json, limit_s=limit_s)
         else:
             if seeds is not None or first is not None or jobs is not None or limit_s is not None:
-                message = "--seed plays one run: leave out --seeds, --first, --jobs and --limit"
+                message = "--seed cannot be combined with --seeds, --first, --jobs or --limit"
                 raise CommandError(message, Exit.USAGE)
             scenarios.replay(target, seed, whole=trace, page=html, as_json=json)

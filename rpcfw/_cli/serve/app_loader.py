@@ -1,7 +1,7 @@
-"""Loading what `rpcfw run TARGET` names: ``app.py``, ``shop.server:Shop`` or ``shop.server:create``.
+"""Loads the target of `rpcfw run`, such as ``app.py``, ``shop.server:Shop`` or ``shop.server:create``.
 
-A target ends up as a server, or as a list of objects to serve. Finding the server that a module defines is in
-`rpcfw._cli.serve.module_server`.
+A target resolves to a server or to a list of service objects. `rpcfw._cli.serve.module_server` finds the server that a
+module defines.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rpcfw._server.server import Server
 from rpcfw.errors import InterfaceError
 
 _ANY_PORT = "tcp://127.0.0.1:0"
-"""The endpoint of a server whose code names none."""
+"""The endpoint of a server that was created without `listen`."""
 RPCFW = Path(__file__).resolve().parents[2]
 _MACHINERY = ("importlib", "/asyncio/", "uvloop/")
 """Frames of these files are not part of the user's code."""
@@ -36,11 +36,11 @@ LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "p
 
 
 class Opened(NamedTuple):
-    """What a target turned out to be.
+    """A resolved target.
 
     Attributes:
-        served: a server, or objects to make one of.
-        has_lifespan: whether something has to be closed after the server has ended.
+        served: A server, or the service objects to create one from.
+        has_lifespan: Whether resources must be closed after the server stops.
     """
 
     served: Server | list[Any]
@@ -48,21 +48,21 @@ class Opened(NamedTuple):
 
 
 def load(target: str) -> Any:
-    """Import the module that a target names and find the object in it.
+    """Import a target's module and return the object that the target refers to.
 
-    Without ``:name`` the result is the module's server, or a list of its services if it has no server. The current
-    folder stays on `sys.path`. Nothing is called or instantiated yet; `opened` does that.
+    Without ``:name``, this returns the module's server, or its service classes if it has no server. The current
+    directory stays on `sys.path`. Use `opened` to call or instantiate the result.
 
     Raises:
-        CommandError: there is no such module or object, or the module cannot be imported.
+        CommandError: If the module or object does not exist, or the import fails.
     """
     return _thing_in(_import(target), target)
 
 
 def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsyncContextManager[Opened]:
-    """Import a target as `load` does, and return the context manager that `opened` makes of it.
+    """Import a target like `load`, and return a context manager that opens it.
 
-    Warns if the module defines middleware that the served object does not use.
+    Prints a warning if the module defines middleware that the served object does not use.
     """
     module = _import(target)
     thing = _thing_in(module, target)
@@ -73,7 +73,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
             where, _, named = target.partition(":")
             server = found.served
             if isinstance(server, Server):
-                # a server that was named explicitly keeps its free port, as it would in code
+                # an explicitly named server keeps its ephemeral port, as it would when started from code
                 if not named and [str(endpoint) for endpoint in server.listen] == [_ANY_PORT]:
                     server.reconfigure(listen=[DEFAULT_ENDPOINT])
             elif lost := dropped_settings(module, ["middleware"]):
@@ -101,18 +101,18 @@ def _thing_in(module: ModuleType, target: str) -> Any:
 
 @contextlib.asynccontextmanager
 async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_S) -> AsyncIterator[Opened]:
-    """Turn the object that a target names into something to serve, and open the resources that it needs.
+    """Resolve a loaded object to a server or a list of services, and open its resources.
+
+    Services that are async context managers are entered, unless the user's code may have entered them already. That is
+    assumed if an async function returned them or their server has a lifespan.
 
     Args:
-        thing: a decorated class, an instance, a list of these, a `Server`, or a function without parameters that
-            returns one of them. The function may be async, or an async context manager.
-        patience_s: how many seconds closing those resources may take.
-
-    An implementation that is an async context manager is entered here, unless the user's code may have done so already:
-    when an async function returned it, or when its server has a lifespan.
+        thing: A service class, an instance, a list of these, a `Server`, or a function without parameters that returns
+            one of them. The function may be async or an async context manager.
+        patience_s: Returns the timeout in seconds for closing the resources.
 
     Raises:
-        CommandError: the object is none of these, or a class cannot be instantiated without arguments.
+        CommandError: If the object cannot be served, or a class requires constructor arguments.
     """
     async with contextlib.AsyncExitStack() as stack:
         is_new, is_around = True, False
@@ -147,14 +147,14 @@ def _import(target: str) -> ModuleType:
     here = str(Path.cwd())
     if not is_path(where) and not all(part.isidentifier() for part in where.split(".")):
         raise CommandError(
-            f"{target!r} names no module; write app.py, app.py:Shop, shop.server or shop.server:Shop",
+            f"{target!r} is not a module or file name; use app.py, app.py:Shop, shop.server or shop.server:Shop",
             Exit.USAGE,
         )
     try:
         name = make_importable(where)
     except FileNotFoundError:
         raise CommandError(
-            f"no file {str(Path(where).resolve())!r}; {target!r} names a path, relative to the current folder",
+            f"no file {str(Path(where).resolve())!r}; {target!r} is resolved relative to the current directory",
             Exit.USAGE,
         ) from None
     try:
@@ -164,7 +164,8 @@ def _import(target: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if error.name and f"{name}.".startswith(f"{error.name}."):
             message = (
-                f"no module named {error.name!r} in {here} nor installed; name a module or the path of a file"
+                f"no module named {error.name!r} in {here} or the installed packages; "
+                "specify a module name or a file path"
             )
             raise CommandError(message, Exit.USAGE) from error
         raise CommandError(f"{where} cannot be imported: {origin_of(error)}") from error
@@ -172,12 +173,14 @@ def _import(target: str) -> ModuleType:
         raise CommandError(f"{where} cannot be imported: {origin_of(error)}") from error
     found = Path(module.__file__ or "").resolve()
     if name != where and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
-        raise CommandError(f"{where} cannot be imported: {name} is the name of {found} too; rename the file")
+        raise CommandError(
+            f"{where} cannot be imported: the name {name} conflicts with {found}; rename the file"
+        )
     return module
 
 
 def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
-    """The module's server. Without one, its services, if that loses none of the module's middleware."""
+    """Return the module's server, or else its service classes. Raises CommandError if middleware would be lost."""
     made = server_of(module)
     if made is None:
         found = _services_in(module)
@@ -185,7 +188,7 @@ def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
             raise CommandError(
                 f"{where} has {lost} that `rpcfw run {where}` would leave out: write "
                 "server = rpcfw.serve(...) with it at the top level of the module, or name a function that returns "
-                f"that server, as in {where}:create; {where}:{found[0].__name__} would be served without",
+                f"that server, as in {where}:create; {where}:{found[0].__name__} would be served without it",
                 Exit.USAGE,
             )
         return found
@@ -211,20 +214,20 @@ def _services_in(module: ModuleType) -> list[Any]:
         if other is not value:
             raise CommandError(
                 f"{other.__name__} and {value.__name__} of {module.__name__} both serve {name!r}; "
-                f"name one of them: {module.__name__}:{value.__name__}",
+                f"choose one of them: {module.__name__}:{value.__name__}",
                 Exit.USAGE,
             )
     if not found:
         raise CommandError(
             f"{module.__name__} defines no class to serve; decorate one with @rpcfw.service, derive one from a "
-            "generated skeleton or from the interface, or name what to serve after a colon",
+            "generated skeleton or from the interface, or specify the object to serve as MODULE:NAME",
             Exit.USAGE,
         )
     return list(found.values())
 
 
 def _is_service_class(value: Any, module: ModuleType) -> bool:
-    """Whether a class is defined in this module and can be served: it is neither a Protocol nor abstract."""
+    """Return whether a value is a concrete service class defined in the given module."""
     if not isinstance(value, type) or value.__module__ != module.__name__ or not _is_service(value):
         return False
     return not inspect.isabstract(value) and not getattr(value, "_is_protocol", False)
@@ -239,21 +242,22 @@ def _is_service(value: Any) -> bool:
 
 
 async def _made(factory: Any) -> tuple[Any, bool]:
-    """Call a factory. Returns the result, and whether it is certainly not entered yet, which holds if the factory is
-    not async.
-    """
+    """Call a factory. Return its result and whether the factory was sync, and so cannot have entered the result."""
     try:
         signature_of(factory).bind()
     except TypeError as error:
-        message = f"{_name(factory)} cannot be called without arguments: {error}; name a factory that can"
+        message = (
+            f"{_name(factory)} cannot be called without arguments: {error}; "
+            "use a factory without required parameters"
+        )
         raise CommandError(message, Exit.USAGE) from None
     made = factory()
     if inspect.isasyncgen(made):
         message = f"{_name(factory)} lacks a decorator: put @contextlib.asynccontextmanager above it"
         raise CommandError(message, Exit.USAGE)
     if isinstance(made, AbstractContextManager) and not _is_service(made):
-        fix = "make it async def, under @contextlib.asynccontextmanager"
-        raise CommandError(f"{_name(factory)} is no async context manager: {fix}", Exit.USAGE)
+        fix = "define it with async def and decorate it with @contextlib.asynccontextmanager"
+        raise CommandError(f"{_name(factory)} is not an async context manager: {fix}", Exit.USAGE)
     return (await made, False) if isinstance(made, Awaitable) else (made, True)
 
 
@@ -261,18 +265,21 @@ def _instance(thing: Any) -> Any:
     if not _is_service(thing):
         shown = _name(thing) if isinstance(thing, type) or callable(thing) else repr(thing)
         raise CommandError(
-            f"{shown} cannot be served; name a class decorated with @rpcfw.service, an instance of one, "
+            f"{shown} cannot be served; specify a class decorated with @rpcfw.service, an instance of one, "
             "a list of these, a rpcfw.Server, or a function without parameters that returns one of them",
             Exit.USAGE,
         )
     if not isinstance(thing, type):
         return thing
     if getattr(thing, "_is_protocol", False) or inspect.isabstract(thing):
-        raise CommandError(f"{_name(thing)} is an interface; name a class that implements it", Exit.USAGE)
+        raise CommandError(f"{_name(thing)} is an interface; specify a class that implements it", Exit.USAGE)
     try:
         signature_of(thing).bind()
     except TypeError as error:
-        message = f"{_name(thing)} cannot be made without arguments: {error}; name a function that makes one"
+        message = (
+            f"{_name(thing)} cannot be instantiated without arguments: {error}; "
+            "specify a factory function instead"
+        )
         raise CommandError(message, Exit.USAGE) from None
     return thing()
 
@@ -282,7 +289,7 @@ def _name(thing: Any) -> str:
 
 
 def origin_of(error: BaseException) -> str:
-    """Describe an error with the line of the user's code that raised it. Of a group, the first error counts."""
+    """Describe an error and the line of user code that raised it. For an exception group, use the first error."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     frames = [

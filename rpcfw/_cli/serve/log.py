@@ -1,4 +1,4 @@
-"""Logging for commands that serve: one line per record, whatever text clients have sent."""
+"""Logging for server commands. Each record stays on one line, even if it contains text from clients."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FORMAT = "%(asctime)s %(levelname)s %(name)s [%(process)d] %(message)s"
 
 
 def start_logging() -> None:
-    """Log to stderr, unless the program that is served has set up logging itself."""
+    """Log to stderr, unless the application has already configured logging."""
     if logging.getLogger().handlers:
         return
     handler = logging.StreamHandler()
@@ -20,24 +20,24 @@ def start_logging() -> None:
 
 
 class LineFormatter(logging.Formatter):
-    """Keeps each record on one line. Tracebacks follow indented, so that none of their lines looks like a record."""
+    """A formatter that keeps each record on one line and indents tracebacks, so they cannot be mistaken for records."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record."""
-        known, record.exc_text = record.exc_text, None  # another formatter has cached its own text there
+        known, record.exc_text = record.exc_text, None  # ignore text cached by another formatter
         try:
             return super().format(record)
         finally:
             record.exc_text = known
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # the name is given by logging
-        """The line of a record."""
+    def formatMessage(self, record: logging.LogRecord) -> str:  # overrides logging.Formatter
+        """Format the message as a single line."""
         return as_line(super().formatMessage(record))
 
-    def formatException(self, ei: object) -> str:  # the name is given by logging
-        """The traceback of the record's exception."""
+    def formatException(self, ei: object) -> str:  # overrides logging.Formatter
+        """Format the traceback with indentation."""
         return textwrap.indent(as_text(super().formatException(ei)), "  ")  # type: ignore[arg-type]
 
-    def formatStack(self, stack_info: str) -> str:  # the name is given by logging
-        """The stack where it was logged."""
+    def formatStack(self, stack_info: str) -> str:  # overrides logging.Formatter
+        """Format the stack trace with indentation."""
         return textwrap.indent(as_text(stack_info), "  ")

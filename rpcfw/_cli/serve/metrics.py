@@ -1,8 +1,7 @@
-"""`rpcfw run --metrics`: the page for Prometheus, for one process or for all workers of a supervisor.
+"""`rpcfw run --metrics`: serves Prometheus metrics for one process or for all workers.
 
-Each worker sends its metrics to every connection on its Unix socket. When Prometheus reads the supervisor's page, the
-supervisor reads these sockets and labels each sample with the worker's number. So every counter belongs to one process,
-and starts again at zero with the next one.
+Each worker writes its metrics to any connection on its Unix socket. On a scrape, the supervisor reads these sockets and
+labels each sample with the worker's number. Counters are per process and reset when a worker is replaced.
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ if TYPE_CHECKING:
     import rpcfw
 
 PATIENCE_S = 3.0
-"""Seconds that a worker has to answer. After that it is left out and reported as down."""
+"""Timeout for reading a worker's metrics. A worker that exceeds it is omitted and reported as down."""
 
 
 @contextlib.asynccontextmanager
 async def page(listen: str, workers: Path | None = None) -> AsyncIterator[None]:
-    """Serve the metrics page while the context lasts. Without `listen`, do nothing.
+    """Serve the metrics endpoint for the duration of the context. Does nothing if `listen` is empty.
 
     Args:
-        listen: host and port.
-        workers: the folder with the sockets of workers; None to serve the metrics of this process.
+        listen: The host and port.
+        workers: The directory of worker sockets, or None to serve this process's metrics.
 
     Raises:
-        CommandError: the address cannot be used, or a library is missing.
+        CommandError: If the address cannot be used or a dependency is missing.
     """
     if not listen:
         yield
@@ -62,7 +61,7 @@ async def page(listen: str, workers: Path | None = None) -> AsyncIterator[None]:
 
 
 def observe(server: rpcfw.Server) -> None:
-    """Record metrics of a server that has not started yet."""
+    """Enable Prometheus metrics on a server that has not started yet."""
     try:
         from rpcfw.telemetry import PrometheusMetrics
     except ImportError as error:
@@ -72,7 +71,7 @@ def observe(server: rpcfw.Server) -> None:
 
 @contextlib.contextmanager
 def sockets() -> Iterator[Path]:
-    """A temporary folder for the sockets of workers, which only this user can read."""
+    """Create a private temporary directory for the worker sockets."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-") as folder:
         yield Path(folder)
 
@@ -84,7 +83,7 @@ async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
         yield
         return
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)  # left by the previous worker of this number
+        os.unlink(path)  # left behind by the previous worker with this number
 
     async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         from prometheus_client import REGISTRY

@@ -1,8 +1,7 @@
-"""Finding the `rpcfw.Server` that a module creates, so that ``rpcfw run app.py`` serves it with its middleware and
-limits.
+"""Finds the `rpcfw.Server` in a module, so that ``rpcfw run app.py`` keeps its middleware and limits.
 
-A module may also create its server in a function or under ``__main__``, where importing it does not reach. Serving only
-its classes would then silently drop the middleware, so the source is searched for that.
+A server created inside a function or under ``__main__`` does not exist after import. Serving only the module's classes
+would silently drop its middleware, so the source code is inspected for this case.
 """
 
 from __future__ import annotations
@@ -21,11 +20,10 @@ _LISTS = ("middleware", "middlewares")
 
 
 def server_of(module: ModuleType) -> tuple[str, Server] | None:
-    """Find the server at the top level of a module, defined there or imported. Returns it with its name; None if there
-    is none.
+    """Return the name and value of the module's top-level server, whether defined or imported, or None.
 
     Raises:
-        CommandError: there are several.
+        CommandError: If the module has more than one server.
     """
     found: dict[int, tuple[str, Server]] = {}
     for name, value in vars(module).items():
@@ -34,7 +32,7 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
     if len(found) > 1:
         names = [name for name, _ in found.values()]
         raise CommandError(
-            f"{module.__name__} has {len(names)} servers, {' and '.join(names)}; name one of them: "
+            f"{module.__name__} has {len(names)} servers, {' and '.join(names)}; choose one of them: "
             f"{module.__name__}:{names[0]}",
             Exit.USAGE,
         )
@@ -44,14 +42,14 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
 def dropped_settings(
     module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")
 ) -> str:
-    """Find middleware, observers or a lifespan that serving the module's classes alone would drop.
+    """Find middleware, observers or a lifespan that would be lost by serving only the module's classes.
 
     Args:
-        module: the imported module.
-        kinds: the arguments of `rpcfw.serve` to look for.
+        module: The imported module.
+        kinds: The `rpcfw.serve` arguments to search for.
 
     Returns:
-        What was found, and where; empty if nothing.
+        A description of the setting and its location, or an empty string if there is none.
     """
     try:
         tree = ast.parse(inspect.getsource(module))
@@ -73,7 +71,7 @@ def dropped_settings(
 
 
 def _calls(tree: ast.AST, function: str = "") -> Iterator[tuple[str, ast.Call]]:
-    """Every call in a syntax tree, with the name of the outermost function around it."""
+    """Yield every call in a syntax tree, with the name of its outermost enclosing function."""
     for node in ast.iter_child_nodes(tree):
         inner = function
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -84,7 +82,7 @@ def _calls(tree: ast.AST, function: str = "") -> Iterator[tuple[str, ast.Call]]:
 
 
 def _makes_server(called: ast.expr, module: ModuleType) -> bool:
-    """Whether an expression is `rpcfw.serve` or a subclass of `Server`, judged by the names in the module."""
+    """Return whether an expression refers to `rpcfw.serve` or a `Server` class, based on the module's globals."""
     if isinstance(called, ast.Attribute):
         return called.attr in _MAKERS
     if not isinstance(called, ast.Name):
@@ -96,7 +94,7 @@ def _makes_server(called: ast.expr, module: ModuleType) -> bool:
 
 
 def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
-    """The arguments of a call that are of these kinds, including those in a dict that is passed as ``**OPTIONS``."""
+    """Return the call's keyword arguments that are listed in `kinds`, including those passed as ``**OPTIONS``."""
     given: dict[str, ast.expr] = {}
     for keyword in call.keywords:
         value = keyword.value

@@ -1,4 +1,4 @@
-"""Reserving ports for the workers of a supervisor, which does not listen on them itself."""
+"""Reserves ports in the supervisor for its workers to listen on."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from rpcfw.transport.tcp import addresses_to_listen_at, tcp_socket
 
 
 def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
-    """Bind a port without listening on it, so that it stays reserved while workers start and end. Returns the endpoint
-    with its port number.
+    """Bind a port without listening, so that it stays reserved across worker restarts.
+
+    Returns:
+        The endpoint with its actual port number.
 
     Raises:
-        OSError: the port is taken.
-        CommandError: several processes cannot share this kind of endpoint.
+        OSError: If the port is in use.
+        CommandError: If this kind of endpoint cannot be shared between processes.
     """
     if endpoint.scheme not in ("tcp", "tls"):
         raise CommandError(
@@ -33,8 +35,8 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
             try:
                 holder = held.enter_context(tcp_socket(family, reuse_port=True))
                 if port:
-                    # A port that another supervisor shares could be bound without an error. A socket that does not
-                    # share finds out.
+                    # With SO_REUSEPORT, binding would succeed even if another supervisor uses the port. Test with an
+                    # exclusive socket first.
                     with tcp_socket(family, reuse_port=False) as probe:
                         probe.bind((address[0], port, *address[2:]))
                 holder.bind((address[0], port, *address[2:]))

@@ -17,13 +17,15 @@ from rpcfw.probes import Check, ServerChecks, probe_pages
 
 
 class ProbeThread:
-    """Answers probes during a ``with`` block. Outside of `checking`, the process is alive but not ready.
+    """A context manager that serves health probes from a thread.
+
+    Outside of `checking`, the process is reported as alive but not ready.
 
     Args:
-        listen: host and port.
+        listen: The host and port.
 
     Raises:
-        CommandError: the address cannot be used, or aiohttp is not installed.
+        CommandError: If the address cannot be used or aiohttp is not installed.
     """
 
     def __init__(self, listen: str) -> None:
@@ -48,7 +50,7 @@ class ProbeThread:
 
     @contextlib.contextmanager
     def checking(self, checks: ServerChecks) -> Iterator[None]:
-        """Answer with these checks. They run on the current loop, so probes time out if that loop is blocked."""
+        """Use `checks` to answer probes. They run on the current event loop, so probes time out if it is blocked."""
         with checks.measuring_lag():
             self._serving = checks, asyncio.get_running_loop()
             try:

@@ -1,7 +1,6 @@
-"""What `rpcfw run` does besides serving: registers the server, and answers health probes.
+"""Service registration and health probes for `rpcfw run`, for a single server or a group of workers.
 
-Both work for one server and for a group of workers. How a server registers is in `rpcfw._server.registration`, and what
-probes answer in `rpcfw.probes`.
+The implementations are in `rpcfw._server.registration` and `rpcfw.probes`.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RegistrationOptions:
-    """How a server is found and probed.
+    """Options for service registration and health probes.
 
     Attributes:
-        register: URLs of registries.
-        advertise: endpoints for clients; empty for those where the server listens.
-        weight: share of calls; None for the weight of its endpoints.
-        labels: such as zone and version.
-        probes: host and port for liveness and readiness over HTTP; empty for none.
+        register: The registry URLs.
+        advertise: The endpoints to publish. If empty, the listening endpoints are used.
+        weight: The load balancing weight, or None to use each endpoint's weight.
+        labels: Routing labels, such as zone and version.
+        probes: The host and port for HTTP health probes, or empty to disable them.
     """
 
     register: Sequence[str] = ()
@@ -47,19 +46,17 @@ class RegistrationOptions:
         told = "--advertise" if self.advertise else "--weight" if self.weight is not None else ""
         told = told or ("--label" if self.labels else "")
         if told and not self.register:
-            raise CommandError(
-                f"{told} is about registration: name a registry with --register URL", Exit.USAGE
-            )
+            raise CommandError(f"{told} requires a registry: add --register URL", Exit.USAGE)
 
 
 class Registrations:
-    """The registrations and probes of a server. Enter it before the server starts, and leave it after the server has
-    ended.
+    """An async context manager for a server's registrations and probes.
 
-    Registrations begin with `register` and end when the server starts to drain.
+    Enter it before the server starts and exit it after the server stops. Registrations last from the call to `register`
+    until the server starts to drain.
 
     Raises:
-        CommandError: an option cannot be used.
+        CommandError: If an option is invalid.
     """
 
     def __init__(self, server: Server, options: RegistrationOptions) -> None:
@@ -85,10 +82,10 @@ class Registrations:
             raise CommandError(str(error)) from error
 
     def check(self, listen: Sequence[str]) -> None:
-        """Check that the server can register, before anything listens on these endpoints.
+        """Check that the endpoints can be registered. Call this before listening on them.
 
         Raises:
-            CommandError: clients could not connect to these endpoints, or a registry accepts no registrations.
+            CommandError: If clients could not connect to the endpoints, or a registry is read-only.
         """
         endpoints = [_parsed(url) for url in listen]
         if self._memberships and not self._options.advertise:
@@ -106,7 +103,7 @@ class Registrations:
         return ServerChecks(self._server, [membership for _, membership in self._memberships])
 
     async def answer_probes(self) -> None:
-        """Answer probes on the running loop until this context is left, if the options ask for it."""
+        """Serve probes on the running event loop until this context exits, if they are enabled."""
         if listen := self._options.probes:
             from rpcfw.probes import Probes
 
@@ -125,12 +122,13 @@ class Registrations:
         await self._stack.aclose()
 
     async def register(self) -> None:
-        """Register at all registries. Call it once the server accepts calls. Where a registry cannot be reached, this
-        is retried in the background.
+        """Register with all registries, retrying unreachable ones in the background.
+
+        Call this once the server accepts calls.
 
         Raises:
-            CommandError: clients could not connect to the server's endpoints.
-            RpcError: a registry accepts no registrations.
+            CommandError: If clients could not connect to the server's endpoints.
+            RpcError: If a registry is read-only.
         """
         if self._memberships and not self._options.advertise:
             for endpoint in self._server.endpoints:
@@ -150,7 +148,7 @@ class Registrations:
 
 @contextlib.contextmanager
 def probe_errors(listen: str) -> Iterator[None]:
-    """Convert the errors of starting probes at this address to CommandError."""
+    """Convert errors from starting the probe server to CommandError."""
     try:
         yield
     except ValueError as error:
@@ -179,7 +177,7 @@ def _parsed(url: str) -> Endpoint:
 def _refuse_wildcard(endpoint: Endpoint) -> None:
     if endpoint.host in LOOPBACK and endpoint.scheme in NETWORK_SCHEMES:
         raise CommandError(
-            f"{endpoint.address} is no address that clients can connect to: say where this server is with "
+            f"{endpoint.address} is not an address that clients can connect to: set the server's address with "
             f"--advertise {endpoint.scheme}://HOST:{endpoint.port}",
             Exit.USAGE,
         )

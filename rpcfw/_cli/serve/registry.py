@@ -1,6 +1,6 @@
-"""`rpcfw registry`: serves rpcfw's own registry, with the same signals and the same drain as `rpcfw run`.
+"""`rpcfw registry`: runs the built-in registry, with the same graceful shutdown as `rpcfw run`.
 
-With ``--peers`` it is a member of a replicated registry. The Raft code is loaded only then.
+With ``--peers`` it runs as a member of a replicated registry. The Raft code is imported only in that case.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ class PeerOptions:
     """The options for a member of a replicated registry.
 
     Attributes:
-        peers: the addresses of all members, separated by commas; empty for a single registry.
-        data: the data folder of this member.
-        advertise: the address of this member among the peers, if it is not where it listens.
+        peers: The comma-separated addresses of all members, or empty for a standalone registry.
+        data: This member's data directory.
+        advertise: This member's address in `peers`, if it differs from the listening address.
     """
 
     peers: str = ""
@@ -40,13 +40,13 @@ class PeerOptions:
 def run(
     listen: Sequence[str], lease_s: float, options: PeerOptions | None = None, *, uvloop: bool | None = None
 ) -> None:
-    """Serve a registry until the process is told to stop.
+    """Run a registry until the process receives a stop signal.
 
     Args:
-        listen: endpoints.
-        lease_s: seconds until a registration expires after its server has stopped renewing it.
-        options: for a member of a replicated registry.
-        uvloop: see `RunOptions`.
+        listen: The endpoints to listen on.
+        lease_s: Seconds until a registration expires unless it is renewed.
+        options: The replication options.
+        uvloop: Whether to use uvloop, or None to use it if it is installed.
     """
     options = options or PeerOptions()
     peers = _peers(options)
@@ -78,7 +78,7 @@ def _peers(options: PeerOptions) -> list[str]:
     if not texts:
         for name in ("data", "advertise"):
             if getattr(options, name):
-                message = f"--{name} is for a registry with --peers; a single one keeps nothing on disk"
+                message = f"--{name} requires --peers; a standalone registry keeps nothing on disk"
                 raise CommandError(message, Exit.USAGE)
         return []
     if not options.data:
@@ -91,11 +91,11 @@ def _peers(options: PeerOptions) -> list[str]:
         raise CommandError(f"--peers: {error}", Exit.USAGE) from error
     for address, count in counts.items():
         if count > 1:
-            raise CommandError(f"--peers names {address} {count} times: name each member once", Exit.USAGE)
+            raise CommandError(f"--peers names {address} {count} times; list each member once", Exit.USAGE)
     if len(peers) % 2 == 0:
         spared = len(peers) // 2 - 1
         say(
-            f"note: {len(peers)} peers tolerate {spared} failed, as {len(peers) - 1} do; an odd number is better"
+            f"note: {len(peers)} peers tolerate {spared} failed, the same as {len(peers) - 1} peers; use an odd number"
         )
     return peers
 

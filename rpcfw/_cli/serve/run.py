@@ -1,7 +1,7 @@
-"""`rpcfw run`: serves a target in one process until it is told to stop, and then drains.
+"""`rpcfw run`: serves a target in one process until it is stopped, then shuts down gracefully.
 
-Signals and the end of the process are handled in `rpcfw._cli.serve.shutdown`. The workers of
-`rpcfw._cli.serve.supervisor` run the same code, with a link to their supervisor.
+`rpcfw._cli.serve.shutdown` handles signals and process exit. Workers started by `rpcfw._cli.serve.supervisor` run the
+same code.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ if TYPE_CHECKING:
     from rpcfw._cli.serve.probe_thread import ProbeThread
 
 GRACE_S = 10.0
-"""Seconds that a drain waits for calls in progress, by default."""
+"""Default number of seconds to wait for running calls during shutdown."""
 LATE_S = 7.0
 """Seconds after the grace period when a worker that is still running is killed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunOptions:
-    """What to serve, and how. All values are plain data, so that they can be passed to another process.
+    """The options of `rpcfw run`, as plain data that can be passed to a worker process.
 
     Attributes:
-        target: see `rpcfw._cli.serve.app_loader`.
-        listen: endpoints. If there are none, those of the target if that is a server, else the default.
-        grace_s: seconds that a drain waits for calls in progress; None for the server's own value.
-        dev: send tracebacks to callers.
-        uvloop: whether to use uvloop; None to use it if it is installed.
-        debug: print errors with their traceback.
-        registration: registries and probes; None if another process handles them.
-        metrics: host and port for Prometheus, empty for none. For a worker, the path of its socket.
-        reload: restart when a source file changes.
-        worker_timeout_s: replace a worker whose event loop is blocked for this long; None to keep it.
+        target: The target to serve; see `rpcfw._cli.serve.app_loader`.
+        listen: The endpoints. If empty, the target server's endpoints or the default endpoint are used.
+        grace_s: Seconds to wait for running calls during shutdown, or None for the server's setting.
+        dev: Send tracebacks to callers.
+        uvloop: Whether to use uvloop, or None to use it if it is installed.
+        debug: Print errors with their traceback.
+        registration: Registry and probe options, or None if the supervisor handles them.
+        metrics: The host and port for Prometheus, or empty to disable metrics. In a worker, its socket path.
+        reload: Restart when a source file changes.
+        worker_timeout_s: Replace a worker whose event loop is blocked for this long. None disables the timeout.
     """
 
     target: str
@@ -70,15 +70,16 @@ class RunOptions:
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
-"""Called on the event loop once a server accepts calls, with an example command line, or an empty text if it serves
-nothing.
+"""A callback that runs on the event loop once the server accepts calls.
+
+It receives the server and an example command, which is empty if the server has no services.
 """
 ClaimPorts = Callable[[Sequence[Endpoint]], Awaitable[Sequence[str]]]
 """Reserves the ports of endpoints that several processes will share. Returns the endpoints with their port numbers."""
 
 
 def run(options: RunOptions) -> None:
-    """Serve in this process until it is told to stop."""
+    """Serve in this process until it receives a stop signal."""
 
     def tell(server: rpcfw.Server, hint: str) -> None:
         if hint:
@@ -101,20 +102,20 @@ def serve(
     claim: ClaimPorts | None = None,
     probes: ProbeThread | None = None,
 ) -> None:
-    """Run an event loop in this thread and serve until the process is told to stop.
+    """Run an event loop in this thread and serve until shutdown.
 
     Args:
-        options: what to serve.
-        on_serving: called once the server accepts calls.
-        shutdown: says when to stop.
-        claim: reserves ports. Given for a worker, which shares its ports with others.
-        probes: answers liveness and readiness probes.
+        options: The target and its settings.
+        on_serving: Called once the server accepts calls.
+        shutdown: Handles stop requests.
+        claim: Reserves shared ports. Set only in workers.
+        probes: Serves liveness and readiness probes.
     """
     prepare_process()
     factory = loop_factory(options.uvloop)
     threads = set(threading.enumerate())
     try:
-        # before a loop runs, as importing a module may run one
+        # import before starting the event loop, because the module may run its own
         opening = load_to_serve(options.target, shutdown.patience_s)
     except BaseException:
         if any(not thread.daemon for thread in set(threading.enumerate()) - threads):
@@ -128,15 +129,17 @@ def serve(
         if when := failed_in(error):
             raise CommandError(f"{options.target} failed {when}: {origin_of(error)}") from error
         raise
-    except asyncio.CancelledError:  # told to stop before it served anything
+    except asyncio.CancelledError:  # stopped during startup
         if not shutdown.is_asked:
             raise
     shutdown.end()
 
 
 def prepare_process() -> None:
-    """Flush what handlers print after each line, also into a pipe, as containers have it. Raise the limit of open files
-    and sockets as far as allowed: the default is low for the sake of old programs that use `select`.
+    """Enable line buffering for stdout and raise the open file limit to its maximum.
+
+    Line buffering makes output appear promptly in container logs. The default file limit is low only for compatibility
+    with `select`.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
@@ -145,14 +148,14 @@ def prepare_process() -> None:
 
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         if hard == resource.RLIM_INFINITY:
-            hard = 10_240  # macOS refuses more, although it reports no limit
+            hard = 10_240  # macOS rejects higher values, although it reports no limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def loop_factory(wanted: bool | None) -> Callable[[], asyncio.AbstractEventLoop]:
-    """Choose the event loop: uvloop if it is installed, unless `wanted` is False.
+    """Return the event loop factory: uvloop if it is installed, unless `wanted` is False.
 
-    Raises CommandError if it is wanted and missing.
+    Raises CommandError if uvloop is requested but not installed.
     """
     if wanted is False:
         return asyncio.new_event_loop
@@ -174,13 +177,13 @@ async def serve_opened(
     claim: ClaimPorts | None = None,
     probes: ProbeThread | None = None,
 ) -> None:
-    """Open the target, and serve it until the process is told to stop and the server has drained."""
+    """Open the target and serve it until the server has shut down."""
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)
         start_logging()  # does nothing if the user's code has set up logging
         gc.collect()
-        gc.freeze()  # what is loaded now stays; the collector need not look at it again
+        gc.freeze()  # exclude startup objects from future garbage collections
         registrations = Registrations(server, options.registration or RegistrationOptions())
         registrations.check([str(endpoint) for endpoint in server.listen])
         async with (
@@ -198,7 +201,7 @@ async def serve_opened(
                         notify(READY)
                     await server.wait_closed()
                 await shutdown.finished()
-                # the server has drained, but closing its lifespan may have failed, which this raises
+                # the server has already drained; this raises any error from closing its lifespan
                 await server.drain()
             except BaseException:
                 await server.close()
@@ -231,7 +234,7 @@ async def _start(server: rpcfw.Server) -> None:
 
 
 def _announce(server: rpcfw.Server) -> str:
-    """Print what is served, and where. Returns an example command line."""
+    """Print the services and endpoints, and return an example command."""
     names = ", ".join(f"{spec.name} {spec.version}" for spec in server.specs) or "nothing"
     for endpoint in server.endpoints:
         put(f"serving {names} at {endpoint.address} (pid {os.getpid()})")

@@ -1,4 +1,4 @@
-"""The command line that `rpcfw run` prints, with which a server can be called from another shell of the same host."""
+"""Builds the example `rpcfw call` command that `rpcfw run` prints at startup."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from rpcfw.transport import TlsConfig
 from rpcfw.transport.x509 import is_own_root
 
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
-"""Addresses that mean all of a host's, and how the host itself reaches what listens there."""
+"""Maps each wildcard address to the loopback address that reaches it."""
 
 
 def hint_of(server: Server) -> str:
-    """A call of a server that has started; empty where it serves nothing.
+    """Return an example command for calling a running server, or an empty string if it has no services.
 
-    A second line tells how to log in where only the user's own middleware knows whether callers have to.
+    If the server has custom middleware that might require authentication, a second line explains how to pass
+    credentials.
     """
     if not server.specs:
         return ""
@@ -34,7 +35,7 @@ def hint_of(server: Server) -> str:
 
 
 def tls_options(listen: Sequence[str]) -> str:
-    """The options that a command needs for the TLS of these endpoints, as far as the server's own files show them."""
+    """Return the TLS options that a client command needs, as far as they can be inferred from the server's files."""
     for endpoint in map(Endpoint.parse, listen):
         if endpoint.scheme != "tls":
             continue
@@ -48,7 +49,10 @@ def tls_options(listen: Sequence[str]) -> str:
 
 
 def _login_options(middleware: Iterable[Any]) -> str:
-    """The option for a token where callers log in by one. Also public methods need it, as commands ask for schemas."""
+    """Return the token option if the server uses token authentication.
+
+    Public methods need it too, because commands request the schema first.
+    """
     middleware = list(_each(middleware))
     logins = [wrap for wrap in middleware if isinstance(wrap, Login)]
     known_by = [authenticate for login in logins for authenticate in login.authenticators]
@@ -56,12 +60,12 @@ def _login_options(middleware: Iterable[Any]) -> str:
         return " --token-file FILE"
     if logins or all((getattr(wrap, "__module__", None) or "").startswith("rpcfw.") for wrap in middleware):
         return ""
-    return "\nif the middleware wants a login, add --token-file FILE or -m KEY=VALUE"
+    return "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"
 
 
 def _each(middleware: Iterable[Any]) -> Iterator[Any]:
     for wrap in middleware:
-        scoped = getattr(wrap, "scoped", None)  # of `only_for`
+        scoped = getattr(wrap, "scoped", None)  # set by `only_for`
         yield from (wrap,) if scoped is None else _each(scoped)
 
 

@@ -1,6 +1,6 @@
-"""Ending a process that serves: it drains when told to stop, and does not wait for handlers that never end.
+"""Graceful shutdown of a server process, with time limits for handlers that never finish.
 
-Everything here runs in threads other than the event loop's, as a handler may block the loop.
+Shutdown is driven from separate threads, because a handler may be blocking the event loop.
 """
 
 from __future__ import annotations
@@ -27,31 +27,30 @@ from rpcfw._server.lifespan import PATIENCE_S
 STUCK_S = 1.0
 """The minimum time to wait for threads after the server has ended, even if the grace period is over."""
 HOOKS_S = 2.0
-"""Seconds that `atexit` hooks may take if the process has to end without waiting for its threads."""
+"""Time limit for `atexit` hooks if the process exits without waiting for its threads."""
 CANCELLED_S = 1.5
-"""Seconds after the grace period that cancelled handlers and other tasks have to end."""
+"""Extra time after the grace period for cancelled handlers and other tasks to finish."""
 SUPERVISOR_S = 3.0
-"""Seconds that a worker which received a signal itself waits for its supervisor to start the drain."""
+"""How long a worker that receives a signal directly waits for its supervisor to start the drain."""
 OUTPUT_S = 1.0
-"""Seconds that printing the last message may take, as the reader of the output may have stopped."""
+"""Time limit for printing the final message, in case the output is no longer being read."""
 _STUCK = (
     "a handler still blocks its thread after the grace period, or ignores its cancellation, or another thread is "
-    "still running: ending without it"
+    "still running: exiting anyway"
 )
 _running_hooks = threading.RLock()
 """Acquired, and never released, by the thread that runs the `atexit` hooks."""
 
 
 class Shutdown:
-    """Drains a server at the first request to stop, and ends the process at the second one or if the drain takes too
-    long.
+    """Drains the server on the first stop request, and exits on a second request or if draining takes too long.
 
-    Enter it in the main thread before importing the user's code. From then on SIGTERM and SIGINT are requests to stop.
+    Enter it in the main thread before importing user code. From then on, SIGTERM and SIGINT are stop requests.
 
     Args:
-        tell: prints what happens.
-        supervised: a supervisor decides when to drain. Signals may be sent to all processes of a service, so a worker
-            first waits for its supervisor's order, and a signal never ends it at once.
+        tell: Prints status messages.
+        supervised: Whether a supervisor controls the shutdown. Signals may be sent to every process of a service, so a
+            worker waits for its supervisor's order first, and never exits immediately on a signal.
     """
 
     def __init__(self, tell: Callable[[str], None], *, supervised: bool = False) -> None:
@@ -80,29 +79,29 @@ class Shutdown:
 
     @property
     def is_asked(self) -> bool:
-        """Whether the process was told to stop."""
+        """Whether a stop has been requested."""
         return self._asked_at is not None
 
     def begin(self) -> None:
-        """From now on a request cancels the current task, which closes what it has opened.
+        """Make stop requests cancel the current task, so that it can close its resources.
 
-        Before this call, a request ends the process.
+        Before this is called, a stop request exits the process.
         """
         with self._asking:
             self._loop, self._serving = asyncio.get_running_loop(), asyncio.current_task()
         self._signals.take_over()
 
     def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
-        """From now on a request drains this server.
+        """Make stop requests drain `server`.
 
-        With a lifespan, that is closed even if the process has to end at once.
+        If `has_lifespan` is true, the lifespan is closed even on a forced exit.
         """
         with self._asking:
             self._server, self._has_lifespan = server, has_lifespan
         self._signals.take_over()
 
     def patience_s(self) -> float:
-        """Seconds that closing resources may take: the rest of the grace period, but at least a moment."""
+        """Return the timeout for closing resources: the remaining grace period, but at least `PATIENCE_S`."""
         left_s = 0.0 if self._ends_at is None or self._code else self._ends_at - monotonic()
         return max(left_s, PATIENCE_S)
 
@@ -111,10 +110,10 @@ class Shutdown:
         await asyncio.gather(*self._ending)
 
     def end(self, code: int = 0) -> None:
-        """Prepare the exit after everything has closed. Other threads get the rest of the grace period.
+        """Prepare to exit after everything has closed, giving other threads the rest of the grace period.
 
         Args:
-            code: the exit code if they do not finish in that time.
+            code: The exit code to use if the threads do not finish in time.
         """
         if self._code and not code:
             end_now(self._code)
@@ -133,11 +132,11 @@ class Shutdown:
             self.drain(number.name)
         elif asks_again(number, monotonic() - self._asked_at):
             self._asked_at = monotonic()
-            self._tell(f"{number.name} again: ending at once, {self._calls()} cut off")
+            self._tell(f"{number.name} again: exiting immediately, {self._calls()} aborted")
             self.end_soon(128 + number)
 
     def drain(self, reason: str, grace_s: float | None = None) -> None:
-        """Start to drain, within a grace period that may be shorter than usual. Does nothing if a drain has started."""
+        """Start draining, optionally with a shorter grace period. Does nothing if the server is already draining."""
         with self._asking:
             if self._asked_at is not None:
                 return
@@ -147,24 +146,23 @@ class Shutdown:
             if not self._supervised:
                 notify(STOPPING)
             if self._loop is None or self._serving is None:
-                end_now(0, lambda: self._tell(f"{reason}: ending before it has served"))
+                end_now(0, lambda: self._tell(f"{reason}: exiting before the server has started"))
             server = self._server
         if server is None:
-            self._tell(f"{reason}: ending before it has served")
+            self._tell(f"{reason}: exiting before the server has started")
             _end_after(CANCELLED_S + PATIENCE_S)
             self._on_loop(self._serving.cancel)
             return
         grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
         self._ends_at = self._asked_at + grace_s
         _end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
-        self._tell(f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; again to end at once")
+        self._tell(
+            f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; signal again to exit immediately"
+        )
         self._on_loop(self._run, server.drain, grace_s)
 
     def end_soon(self, code: int) -> None:
-        """End the process with this exit code, after a moment for the lifespan to close.
-
-        The next request does not wait for that.
-        """
+        """Exit with `code` after briefly waiting for the lifespan to close. A second call exits immediately."""
         if self._code or self._is_closed or not self._has_lifespan or self._server is None:
             end_now(code)
         self._code = code
@@ -172,7 +170,7 @@ class Shutdown:
         self._on_loop(self._run, self._server.close)
 
     def _on_loop(self, function: Callable[..., object], *arguments: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed, as the server has ended by itself
+        with contextlib.suppress(RuntimeError):  # the loop is closed because the server has already stopped
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(function, *arguments)
 
@@ -185,11 +183,11 @@ class Shutdown:
 
 
 def end_now(code: int, tell: Callable[[], None] | None = None) -> NoReturn:
-    """End this process and its child processes at once, whatever they are doing.
+    """Exit immediately and kill all child processes.
 
     Args:
-        code: the exit code.
-        tell: prints a last message.
+        code: The exit code.
+        tell: Prints a final message.
     """
     with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads while the interpreter exits
         _after(OUTPUT_S, os._exit, code)
@@ -245,7 +243,7 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
 
 
 def _end_stuck(code: int) -> None:
-    _kill_children()  # the hook of multiprocessing would wait for them
+    _kill_children()  # multiprocessing's exit hook would wait for them
     if _running_hooks.acquire(blocking=False):
         atexit._run_exitfuncs()  # the interpreter would only run them after joining every thread
         end_now(code, lambda: say(_STUCK))

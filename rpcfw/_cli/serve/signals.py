@@ -1,8 +1,8 @@
-"""Receiving SIGTERM and SIGINT in a thread of their own, whatever the main thread is doing.
+"""Receives SIGTERM and SIGINT in a dedicated thread, even while the main thread is blocked.
 
-Python runs signal handlers in the main thread, between two bytecode instructions. Code that blocks there in C, such as
-a database driver or NumPy, delays them, and so does anything that blocks the event loop. But Python also writes the
-number of each signal to a file descriptor at once (`signal.set_wakeup_fd`), which is read here.
+Python runs signal handlers in the main thread between bytecode instructions, so blocking C code, such as a database
+driver or NumPy, delays them. However, Python immediately writes each signal number to the descriptor set with
+`signal.set_wakeup_fd`, which this module reads.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ SAME_REQUEST_S = 1.0
 
 
 def asks_again(number: signal.Signals, since_first_s: float) -> bool:
-    """Whether a further signal is a new request, to end at once, or repeats the first one.
+    """Return whether a signal is a new request to exit immediately, rather than a duplicate of the first.
 
-    systemd signals every process of a service, and wrappers such as `uv run` pass signals on, so one request may arrive
-    twice. A second Ctrl-C always counts, as a person pressed it.
+    systemd signals every process of a service, and wrappers such as `uv run` forward signals, so one request may arrive
+    twice. A second Ctrl-C always counts as a new request.
     """
     return number == signal.SIGINT or since_first_s >= SAME_REQUEST_S
 
 
 @contextlib.contextmanager
 def blocked() -> Iterator[None]:
-    """Start processes that use `SignalListener` within this context.
+    """Block stop signals while starting a child process that uses `SignalListener`.
 
-    Signals wait until the new process is ready for them.
+    The signals stay pending until the child is ready to handle them.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
@@ -53,13 +53,13 @@ def _ignore_stop_signals() -> None:
 
 
 class SignalListener:
-    """Calls `hear` with the number of each stop signal, in a thread of its own. Enter it in the main thread.
+    """A context manager that calls `hear` from a dedicated thread for each stop signal.
 
-    From then on these signals have no other effect, and none is lost. Without a handler, a process that is PID 1 of a
-    container would never notice them. A forked child gets the previous handlers back.
+    Enter it in the main thread. Stop signals then have no other effect, and none are lost. Handlers are installed
+    because PID 1 in a container ignores signals that have none. A forked child gets the previous handlers back.
 
     Attributes:
-        hear: the function to call; it may be replaced.
+        hear: The callback, which may be replaced.
     """
 
     def __init__(self, hear: Callable[[signal.Signals], None]) -> None:
@@ -104,11 +104,10 @@ class SignalListener:
             os.close(descriptor)
 
     def take_over(self) -> bool:
-        """Read signals before the event loop does, which claims the wakeup descriptor for itself when it starts. The
-        loop still gets the numbers of all other signals.
+        """Reclaim the wakeup descriptor, which the event loop replaces when it starts, and reinstall the handlers.
 
-        Handlers that were installed in the meantime are replaced. Call it in the main thread. Returns whether another
-        descriptor had been set.
+        Other signals are still forwarded to the event loop. Call this in the main thread. Returns whether the
+        descriptor had been replaced.
         """
         self._handle()
         own = self._written.fileno()
@@ -120,7 +119,7 @@ class SignalListener:
         return True
 
     def _before_fork(self) -> None:
-        # A signal that is sent to the child right away has to wait until the child has its own handlers.
+        # Block stop signals until the child has restored its own handlers.
         if self._pid == os.getpid():
             self._forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
@@ -138,10 +137,10 @@ class SignalListener:
     def _handle(self) -> None:
         for number in STOP_SIGNALS:
             signal.signal(number, self._in_main_thread)
-            signal.siginterrupt(number, False)  # interrupted system calls of handlers continue
+            signal.siginterrupt(number, False)  # restart system calls that the signal interrupts
 
     def _in_main_thread(self, number: int, frame: FrameType | None) -> None:
-        # another descriptor was set in the meantime, so the thread has not seen this signal
+        # if the wakeup descriptor was replaced, the listener thread missed this signal
         if self.take_over():
             with contextlib.suppress(OSError):
                 self._written.send(bytes([number]))

@@ -1,7 +1,7 @@
-"""`rpcfw run --reload`: finds the source files of a module, and notices when they change.
+"""`rpcfw run --reload`: finds the application's source files and watches them for changes.
 
-It polls them several times a second. That needs no library and works on every file system. It is cheap, because only
-folders with imported files are watched.
+It polls several times a second, which needs no extra dependency and works on every file system. Polling is cheap
+because only directories with imported files are watched.
 """
 
 from __future__ import annotations
@@ -17,14 +17,11 @@ from rpcfw._cli.serve.app_loader import LIBRARIES, RPCFW
 
 POLL_S = 0.25
 QUIET_S = 0.1
-"""Seconds without a further change after which a change is complete.
-
-Editors write several files, or replace a file by a new one.
-"""
+"""Debounce interval in seconds. Editors may write several files, or replace a file in several steps."""
 
 
 def own_files(error: BaseException | None = None) -> list[str]:
-    """The user's source files that this process has imported, and those in which an import failed."""
+    """Return the user's source files that were imported or that appear in a failed import's traceback."""
     files = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
     while error is not None:
         if isinstance(error, SyntaxError):
@@ -45,11 +42,11 @@ def own_files(error: BaseException | None = None) -> list[str]:
 
 
 class SourceWatch:
-    """Notices when a Python file in one of the watched folders is changed, added or removed.
+    """Watches directories for changed, added or removed Python files.
 
     Attributes:
-        folders: the watched folders.
-        changes: number of changes so far.
+        folders: The watched directories.
+        changes: The number of changes detected so far.
     """
 
     def __init__(self) -> None:
@@ -74,7 +71,7 @@ class SourceWatch:
             self._next = asyncio.Event()
 
     async def next_change(self, ending: asyncio.Event) -> None:
-        """Wait for the next change that `run` notices, or for this event."""
+        """Wait until `run` detects a change or `ending` is set."""
         either = [asyncio.ensure_future(event.wait()) for event in (self._next, ending)]
         try:
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -83,7 +80,7 @@ class SourceWatch:
                 waiting.cancel()
 
     async def changed(self) -> list[str]:
-        """Wait for a change to complete. Returns the names of the files."""
+        """Wait for files to change and then settle. Return the names of the changed files."""
         while True:
             await asyncio.sleep(POLL_S)
             found = dict(_found_in(self.folders))
@@ -102,8 +99,9 @@ class SourceWatch:
 
 
 def _found_in(folders: Iterable[Path]) -> Iterator[tuple[Path, tuple[int, ...]]]:
-    """The Python files in some folders, and the packages there, since a module that could not be imported may be added
-    as one.
+    """Yield the Python files and packages in the directories, with their modification stamps.
+
+    Packages are included because a missing module may be added as a package.
     """
     for folder in folders:
         with contextlib.suppress(OSError), os.scandir(folder) as entries:

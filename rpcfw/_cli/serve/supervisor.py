@@ -1,9 +1,8 @@
-"""`rpcfw run --workers N`: a supervisor of processes that share one port.
+"""`rpcfw run --workers N`: supervises worker processes that share a port.
 
-The supervisor imports none of the user's code. It reserves the port, starts workers and restarts those that crash,
-tells them when to drain, and handles registries and probes for all of them. The model is that of pre-fork servers such
-as nginx and gunicorn, but without fork: no state is copied, and the kernel distributes connections over the workers
-(SO_REUSEPORT).
+The supervisor never imports user code. It reserves the port, starts workers, restarts crashed ones, coordinates
+shutdown, and handles registration and probes. This resembles pre-fork servers such as nginx and gunicorn, but workers
+are spawned without inheriting state, and the kernel distributes connections (SO_REUSEPORT).
 """
 
 from __future__ import annotations
@@ -36,25 +35,26 @@ from rpcfw.transport import without_overlap
 FIRST_DELAY_S = 0.1
 MAX_DELAY_S = 10.0
 STEADY_S = 30.0
-"""A worker that ran for this long did not crash at its start, so the delays start again at the first one."""
+"""The restart backoff is reset once a worker has run for this long."""
 HURRY_S = 5.0
-"""Seconds that workers have to close their resources when they are told to end at once."""
+"""Time for workers to close their resources during a forced shutdown."""
 MAX_FAILED_STARTS = 5
-"""The supervisor gives up after this number of failed starts in a row while no worker is serving."""
+"""The supervisor exits after this many consecutive failed starts if no worker is serving."""
 MAX_MISSED_HEARTBEATS = 10
-"""A worker hangs when it has missed this number in a row. They are counted, so a pause of the supervisor is one."""
-RENEWAL_S = 1.0
-"""Seconds that calls in progress have to end after a file has changed."""
-SIGNALLED_S = 0.5
-"""If a service manager signals all processes of a service, the supervisor's signal arrives within this time after a
-worker's.
+"""A worker is considered hung after missing this many consecutive heartbeats.
+
+Heartbeats are counted instead of timed, so a pause of the supervisor itself counts as only one.
 """
+RENEWAL_S = 1.0
+"""Grace period for running calls during a reload."""
+SIGNALLED_S = 0.5
+"""If a service manager signals all processes, the supervisor gets its signal within this time of a worker."""
 
 _UNSHARED = ("unix", "udp", "mem")
 
 
 def run_workers(options: RunOptions, count: int) -> None:
-    """Supervise `count` workers until told to stop. Exits with a worker's exit code if one failed."""
+    """Supervise `count` workers until shutdown. If a worker failed, exit with its exit code."""
     with contextlib.ExitStack() as held:
         signals = held.enter_context(SignalListener(lambda _: end_now(0)))
         registration = options.registration or RegistrationOptions()
@@ -69,13 +69,13 @@ def run_workers(options: RunOptions, count: int) -> None:
 
 
 class Supervisor:
-    """Keeps a number of workers running.
+    """Keeps a fixed number of workers running.
 
     Args:
-        options: for every worker.
-        count: number of workers.
-        registration: registries and probes for all of them together.
-        held: keeps the ports reserved until it is closed.
+        options: The options passed to every worker.
+        count: The number of workers.
+        registration: Registry and probe options for the whole group.
+        held: Holds the port reservations until it is closed.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
         self._asked_at: float | None = None
         self._group = WorkerGroup()
-        group: Any = self._group  # it has all that `Registrations` needs of a Server
+        group: Any = self._group  # implements the part of Server that `Registrations` uses
         self._registrations = Registrations(group, registration)
         self._all_serve = asyncio.Event()
         self._failure: BaseException | None = None
@@ -112,7 +112,7 @@ class Supervisor:
         """
         endpoints = without_overlap([Endpoint.parse(url) for url in listen])
         reserved = [
-            # With one process at a time, any endpoint will do. A port stays reserved between two processes.
+            # A single worker can use any kind of endpoint. Ports are still reserved, to keep them across restarts.
             str(
                 endpoint
                 if self._count == 1 and endpoint.scheme in _UNSHARED
@@ -125,9 +125,9 @@ class Supervisor:
         self._options = dataclasses.replace(self._options, listen=reserved)
 
     async def run(self, signals: SignalListener) -> int:
-        """Run until a signal arrives, or until the workers turn out to be unable to start. Returns the exit code.
+        """Run until a stop signal arrives or the workers fail to start, and return the exit code.
 
-        Raises the error of a registry or a probe that cannot be used.
+        Errors from registries and probes are re-raised.
         """
         async with page(self._metrics, self._sockets), self._registrations as registrations:
             await registrations.answer_probes()
@@ -154,7 +154,7 @@ class Supervisor:
         return self._code
 
     async def _register(self, registrations: Registrations) -> None:
-        """Register once all workers serve; stop if a registry refuses."""
+        """Register once all workers are serving, and shut down if a registry rejects the registration."""
         await self._all_serve.wait()
         try:
             await registrations.register()
@@ -182,7 +182,7 @@ class Supervisor:
             worker.forget()
             if self._watch is not None and not self._ending.is_set():
                 if changes == self._watch.changes:
-                    say(f"it {exit_reason(code)}, and starts again when a file changes")
+                    say(f"the server {exit_reason(code)}; it will restart when a file changes")
                     await self._watch.next_change(self._ending)
                 continue
             if await self._is_ending(code):
@@ -191,7 +191,7 @@ class Supervisor:
             self._failed_starts = 0 if ready else self._failed_starts + 1
             is_lost = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
             if not ready and (is_lost or len(self._served) < self._count):
-                say(f"{worker} {exit_reason(code)} before it served; stopping")
+                say(f"{worker} {exit_reason(code)} during startup; stopping")
                 self._code = code if code > 0 else Exit.FAILED
                 self._stop(self._grace_s)
                 return
@@ -203,14 +203,14 @@ class Supervisor:
                     await self._ending.wait()
 
     def _restart(self, names: Sequence[str]) -> None:
-        """Have the worker drain, so that a new one starts."""
-        say(f"{', '.join(names)} changed: starting again")
+        """Drain the worker so that it is replaced."""
+        say(f"{', '.join(names)} changed: restarting")
         for worker in self._workers:
             worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
 
     async def _is_ending(self, code: int) -> bool:
-        """Whether a worker with this exit code ended because the whole service is being stopped."""
-        # someone stopped the worker, and may be about to stop the supervisor as well
+        """Return whether a worker exited because the whole service is being stopped."""
+        # the worker was stopped externally, and the supervisor may be signalled next
         if code in (0, -signal.SIGTERM):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SIGNALLED_S):
@@ -227,7 +227,7 @@ class Supervisor:
         return worker
 
     async def _wait_until_serving(self, worker: WorkerProcess) -> bool:
-        """Wait until the worker serves. Returns False if it ended before."""
+        """Wait until the worker is serving. Return False if it exits first."""
         while (line := await worker.line()) is not None:
             status = message_of(line)
             if isinstance(status, WorkerStatus):
@@ -253,7 +253,7 @@ class Supervisor:
         return True
 
     def _give_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
-        """Reserve the ports that a worker's server wants. The first worker's request decides for all."""
+        """Reserve the ports that a worker requests. The first request applies to all workers."""
         if not self._options.listen:
             try:
                 self.reserve(request.listen)
@@ -273,13 +273,13 @@ class Supervisor:
                     missed += 1
                     if self._kill_if_timed_out(worker, missed):
                         return
-                    # with --reload it may stand in a debugger
+                    # with --reload, the worker may be paused in a debugger
                     if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
                         hangs = True
                         self._group.set_hanging(worker.number, hangs)
                         say(
-                            f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and the system still gives it "
-                            "connections; --worker-timeout replaces such workers, and so does kill -9"
+                            f"{worker} has hung for {missed * HEARTBEAT_S:g} s, and still receives "
+                            "connections; use --worker-timeout or kill -9 to replace it"
                         )
                     continue
                 if (line := reading.result()) is None:
@@ -288,17 +288,18 @@ class Supervisor:
                 if hangs:
                     hangs = False
                     self._group.set_hanging(worker.number, hangs)
-                    say(f"{worker} goes on")
+                    say(f"{worker} is responding again")
                 if line:
                     self._group.update(worker.number, WorkerStatus.from_line(line))
         finally:
             reading.cancel()
-            await asyncio.wait([reading])  # it must not read from a link that is closed
+            await asyncio.wait([reading])  # finish reading before the socket is closed
 
     def _kill_if_timed_out(self, worker: WorkerProcess, missed: int) -> bool:
         """Kill a worker that has missed heartbeats for longer than the timeout. Returns whether it was killed."""
         timeout_s = self._options.worker_timeout_s
-        # The loop may have run for one more interval after its last heartbeat. During a drain, the grace applies.
+        # The loop may have run for one more interval after its last heartbeat. During shutdown, the grace period
+        # applies instead.
         if timeout_s is None or (missed - 1) * HEARTBEAT_S < timeout_s or self._ending.is_set():
             return False
         say(f"{worker} has not responded for {timeout_s:g} s (--worker-timeout); killing it")
@@ -306,7 +307,7 @@ class Supervisor:
         return True
 
     def _fail(self, error: Exception) -> None:
-        """Stop because of this error, which `run` raises at the end."""
+        """Shut down because of an error, which `run` then raises."""
         if self._failure is None:
             self._failure = error
         self._stop(self._grace_s)
@@ -319,10 +320,10 @@ class Supervisor:
                 self._ending.set()
                 notify(STOPPING)
                 draining = f"draining {self._counted()}, up to {self._grace_s:g} s"
-                say(f"{number.name}: {draining}; again to end at once")
+                say(f"{number.name}: {draining}; signal again to exit immediately")
                 self._leaving = asyncio.get_running_loop().create_task(self._leave())
         elif asks_again(number, now - self._asked_at):
-            say(f"{number.name} again: ending {self._counted()} at once")
+            say(f"{number.name} again: stopping {self._counted()} immediately")
             self._asked_at = now
             self._stopping.set()
             if self._code:
@@ -341,7 +342,7 @@ class Supervisor:
             worker.kill()
 
     async def _leave(self) -> None:
-        """Leave the registries, and then stop."""
+        """Deregister from all registries, then stop the workers."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._grace_s
         await self._group.leave_registries(self._grace_s)
@@ -355,17 +356,14 @@ class Supervisor:
             worker.order(Order(drain_s=grace_s))
 
     def _check_exit(self, worker: WorkerProcess, code: int) -> None:
-        """Check the exit code of a worker that was told to stop.
-
-        One that had not started to serve is ended by the signal itself.
-        """
+        """Check a worker's exit code during shutdown. A worker that was still starting is terminated by the signal."""
         if code not in (0, -signal.SIGTERM) and not self._code:
-            say(f"{worker} {exit_reason(code)} while it drained")
+            say(f"{worker} {exit_reason(code)} while draining")
             self._code = Exit.FAILED
 
     async def _kill_overdue(self) -> None:
         await self._stopping.wait()
         await asyncio.sleep(self._grace_s + LATE_S)
         for worker in self._workers:
-            say(f"{worker} is still there after the grace; killing it")
+            say(f"{worker} is still running after the grace period; killing it")
             worker.kill()

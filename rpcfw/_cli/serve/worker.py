@@ -1,8 +1,8 @@
-"""A worker of `rpcfw run --workers N`: a fresh interpreter that serves, connected to its supervisor by a socket.
+"""A worker process of `rpcfw run --workers N`, connected to its supervisor by a socket.
 
-The worker reports over this socket where it wants to listen, that it accepts calls, and the health of its services. The
-supervisor answers with reserved ports, and orders the drain. When the socket closes, the supervisor has died, and the
-worker drains and ends. It is started as ``python -m rpcfw._cli.serve.worker FD OPTIONS``, by the supervisor only.
+The worker sends its endpoints, its readiness and its health. The supervisor sends reserved ports and shutdown orders.
+If the socket closes, the supervisor has died and the worker shuts down gracefully. Only the supervisor starts this
+module, as ``python -m rpcfw._cli.serve.worker FD OPTIONS``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rpcfw.transport.forks import close_on_fork
 
 
 def main(descriptor: str, options_json: str) -> None:
-    """Serve until the supervisor says to stop, or dies."""
+    """Serve until the supervisor orders a shutdown or dies."""
     options = RunOptions(**json.loads(options_json))
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
@@ -67,7 +67,7 @@ def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
 
 
 def _send_heartbeats(link: socket.socket) -> None:
-    """Show the supervisor that the event loop runs, from now on."""
+    """Send periodic heartbeats to show the supervisor that the event loop is running."""
     with contextlib.suppress(OSError):  # the supervisor is gone, or does not read
         link.send(b"\n", socket.MSG_DONTWAIT)
     asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
@@ -82,12 +82,12 @@ async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) 
                 await server.health.changed()
                 continue
             told = server.health.unhealthy()
-            # in a thread, as a supervisor that does not read must not block the loop
+            # send from a thread, so that an unresponsive supervisor cannot block the event loop
             await asyncio.to_thread(link.sendall, _status(server, hint).to_line())
 
 
 def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdown: Shutdown) -> None:
-    """Follow the supervisor's orders: listen, drain, end. If the supervisor dies, drain too."""
+    """Execute the supervisor's orders to listen, drain or exit. Also drain if the supervisor dies."""
     # If the supervisor died before it had read everything, the link is reset instead of closed.
     with contextlib.suppress(OSError), link.makefile("rb") as lines:
         for line in lines:
@@ -100,7 +100,7 @@ def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdow
                 reserved.set_result(order.listen)
     if shutdown.is_asked:
         return
-    say(f"the supervisor is gone: worker {os.getpid()} drains and ends")
+    say(f"the supervisor is gone: worker {os.getpid()} is shutting down")
     shutdown.drain("the supervisor is gone")
 
 

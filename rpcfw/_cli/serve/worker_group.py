@@ -1,6 +1,6 @@
-"""The workers of `rpcfw run --workers` as a single server, for registries and health probes.
+"""Presents the workers of `rpcfw run --workers` as a single server to registries and health probes.
 
-Each worker reports its status to the supervisor. So the shared port has one registration, and a probe gets one answer.
+The supervisor aggregates the workers' status, so the shared port has one registration and one probe result.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ logger = get_logger("rpcfw")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OfferedService:
-    """What registries need to know of a service: its name and version."""
+    """The name and version of a service, for registration."""
 
     name: str
     version: str
 
 
 class WorkerGroup:
-    """Workers that share endpoints. Registrations and probes use it like a `rpcfw.Server`.
+    """A group of workers that share endpoints. Registrations and probes use it in place of an `rpcfw.Server`.
 
     Attributes:
-        instance: identifies this run of the supervisor. Each worker has an identifier of its own, too.
-        specs: the services, known once a worker serves.
-        endpoints: where the workers listen; empty until one does.
-        health: a service is healthy if it is healthy at one of the workers that do not hang.
+        instance: Identifies this run of the supervisor. Each worker also has its own identifier.
+        specs: The services, available once a worker is serving.
+        endpoints: The listening endpoints, empty until a worker is serving.
+        health: A service is healthy if at least one responsive worker reports it as healthy.
     """
 
     def __init__(self, endpoints: Sequence[str] = ()) -> None:
@@ -50,7 +50,7 @@ class WorkerGroup:
 
     @property
     def is_serving(self) -> bool:
-        """Whether any worker accepts calls, or will when it does not hang any more."""
+        """Whether any worker is serving, including hung workers."""
         return bool(self._statuses)
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
@@ -73,7 +73,7 @@ class WorkerGroup:
         self._update_health()
 
     def set_hanging(self, number: int, hangs: bool) -> None:
-        """Record whether the event loop of a worker stands still."""
+        """Record whether a worker's event loop is blocked."""
         self._hanging = self._hanging | {number} if hangs else self._hanging - {number}
         self._update_health()
 
@@ -82,7 +82,7 @@ class WorkerGroup:
         self._before_drain.append(leave)
 
     async def leave_registries(self, patience_s: float) -> None:
-        """Call these functions, for at most this time."""
+        """Run the `before_drain` callbacks with a timeout."""
         outcomes: list[BaseException | None] = []
         try:
             async with asyncio.timeout(min(patience_s, PARTING_S)):
@@ -90,10 +90,10 @@ class WorkerGroup:
                     *(leave() for leave in self._before_drain), return_exceptions=True
                 )
         except TimeoutError:
-            logger.warning("a registry did not take the workers off its list in time")
+            logger.warning("timed out while deregistering the workers from a registry")
         for outcome in outcomes:
             if isinstance(outcome, Exception):
-                logger.warning("before the drain: %s", outcome)
+                logger.warning("error before draining: %s", outcome)
 
     def _update_health(self) -> None:
         running = [status for number, status in self._statuses.items() if number not in self._hanging]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
 HEARTBEAT_S = 1.0
-"""A worker that serves sends an empty line at this interval, from its event loop."""
+"""Interval at which a worker's event loop sends an empty line as a heartbeat."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,9 +26,9 @@ class _Message:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PortRequest(_Message):
-    """The endpoints of a worker's server, if the command line names none.
+    """A worker's request to reserve its server's endpoints, sent if ``--listen`` was not given.
 
-    The worker waits for an `Order` with the reserved ports.
+    The supervisor replies with an `Order` that contains the reserved ports.
     """
 
     listen: Sequence[str]
@@ -60,12 +60,12 @@ class WorkerStatus(_Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Order(_Message):
-    """An order to a worker. One of the fields is set.
+    """A command from the supervisor to a worker. Exactly one field is set.
 
     Attributes:
-        listen: listen on these endpoints, whose ports are reserved.
-        drain_s: drain within this time.
-        code: end at once with this exit code.
+        listen: Listen on these reserved endpoints.
+        drain_s: Drain within this many seconds.
+        code: Exit immediately with this code.
     """
 
     listen: Sequence[str] = ()

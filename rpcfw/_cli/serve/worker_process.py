@@ -1,4 +1,4 @@
-"""A worker of `rpcfw run --workers` as its supervisor sees it: a process, and the link to it."""
+"""The supervisor's handle for a worker process and its control socket."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from rpcfw._cli.serve.worker_messages import Order
 
 @dataclasses.dataclass(eq=False)
 class WorkerProcess:
-    """A running worker, which takes orders over its link.
+    """A running worker process.
 
     Attributes:
-        number: from 1 to the number of workers. A worker's replacement has the same number.
-        process: the operating system's process.
+        number: The worker's number, starting at 1. A replacement worker reuses the number.
+        process: The subprocess.
     """
 
     number: int
@@ -32,7 +32,7 @@ class WorkerProcess:
 
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
-        """Start a fresh interpreter that serves. Start one at a time, as signals are blocked meanwhile."""
+        """Start a worker in a new interpreter. Do not call this concurrently, because it blocks signals."""
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs, blocked():
@@ -42,13 +42,13 @@ class WorkerProcess:
                 # with --reload, a debugger may need the terminal
                 stdin=None if options.reload else asyncio.subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                # in its own group, a worker does not get Ctrl-C from the terminal; the supervisor passes it on once
+                # a separate process group keeps Ctrl-C from reaching the worker, so only the supervisor handles it
                 process_group=None if options.reload else 0,
             )
         return cls(number, process, ours)
 
     async def line(self) -> bytes | None:
-        """The next line from the worker; None when it has ended."""
+        """Return the next line from the worker, or None if it has exited."""
         loop = asyncio.get_running_loop()
         while b"\n" not in self._rest:
             with contextlib.suppress(ConnectionError):
@@ -61,9 +61,7 @@ class WorkerProcess:
         return line
 
     def order(self, order: Order) -> None:
-        """Send an order. A signal would be ambiguous: other programs may send one that is meant for the whole
-        service.
-        """
+        """Send an order over the control socket. Signals are not used, because other programs may send them too."""
         with contextlib.suppress(OSError):  # the worker has ended
             self._link.send(order.to_line())
 
@@ -73,11 +71,11 @@ class WorkerProcess:
             self.process.kill()
 
     async def ended(self) -> int:
-        """Wait for the end of the process. Returns its exit code, or a signal's number as a negative value."""
+        """Wait for the process to exit. Return its exit code, or the negated signal number."""
         return await self.process.wait()
 
     def forget(self) -> None:
-        """Close the link after the process has ended."""
+        """Close the control socket after the process has exited."""
         self._link.close()
 
     def __str__(self) -> str:

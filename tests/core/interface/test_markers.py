@@ -408,7 +408,7 @@ async def test_an_object_may_wrap_its_own_method_and_keeps_its_rule(rpcfw_memory
             return 1
 
     async with rpcfw_memory(Shop(), middleware=[Login(lambda call: Principal("eve"))]) as client:
-        with pytest.raises(rpcfw.RpcError, match="wants the role 'clerk'"):
+        with pytest.raises(rpcfw.RpcError, match="requires the role 'clerk'"):
             await client.stub(Orders).count()
 
 
