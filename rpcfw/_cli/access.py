@@ -77,11 +77,15 @@ class ServerOptions:
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
             raise CommandError(f"{both} both specify the server; use only one of them", Exit.USAGE)
-        said = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
-        url = said or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
+        specified = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
+        url = specified or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
         sent = read_metadata(self.metadata, self.token_file)
         return Access(
-            url, (self.ca, self.cert, self.key), sent.values, self._options_to_copy(url, sent), bool(said)
+            url,
+            (self.ca, self.cert, self.key),
+            sent.values,
+            self._options_to_copy(url, sent),
+            bool(specified),
         )
 
     def _options_to_copy(self, url: str, sent: TypedMetadata) -> str:

@@ -52,8 +52,8 @@ class Group(TyperGroup):
         try:
             return super().invoke(ctx)
         except typer.BadParameter as error:
-            told: Any = getattr(error.__cause__, "errors", None)  # the details of a pydantic error
-            value = told()[0].get("input") if told is not None else None
+            details: Any = getattr(error.__cause__, "errors", None)  # the details of a pydantic error
+            value = details()[0].get("input") if details is not None else None
             if isinstance(value, str) and repr(value) not in error.message:
                 error.message = f"{value!r}: {error.message[:1].lower()}{error.message[1:]}"
             raise
@@ -77,13 +77,13 @@ class Group(TyperGroup):
         except _USAGE_ERROR as error:
             if not standalone_mode:
                 raise
-            _tell(error, as_json="--json" in (sys.argv[1:] if args is None else args))
+            _report_usage_error(error, as_json="--json" in (sys.argv[1:] if args is None else args))
         if not standalone_mode:
             return code
         sys.exit(code if isinstance(code, int) else 0)
 
 
-def _tell(error: Any, *, as_json: bool) -> NoReturn:
+def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
     """Report a usage error and exit."""
     if type(error).__name__ == "NoArgsIsHelpError":
         with reporting():  # ignores a closed pipe

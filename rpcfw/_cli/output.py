@@ -92,14 +92,14 @@ def reporting(*, as_json: bool = False, debug: bool = False) -> Iterator[None]:
     except Exception as error:
         if debug:
             say_text(textwrap.indent("".join(traceback.format_exception(error)).rstrip(), "  "))
-        code, told = _told(error)
+        code, data = _classify(error)
         if as_json:
-            say(to_json(told))
+            say(to_json(data))
         else:
             # a CodegenError may include multi-line output from the user's modules
-            (say_text if _is_of_generator(error) else say)(f"error: {_in_words(error, told)}")
-            if told.get("remote_traceback"):
-                say_text(f"\nremote traceback:\n{textwrap.indent(told['remote_traceback'].rstrip(), '  ')}")
+            (say_text if _is_codegen_error(error) else say)(f"error: {_in_words(error, data)}")
+            if data.get("remote_traceback"):
+                say_text(f"\nremote traceback:\n{textwrap.indent(data['remote_traceback'].rstrip(), '  ')}")
         raise SystemExit(code) from None
 
 
@@ -194,19 +194,19 @@ def table_of(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
     return table
 
 
-def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
+def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
     """Return the exit code for an error, and the error as JSON-compatible data."""
     if isinstance(error, RpcError):
-        told: dict[str, Any] = {
+        data: dict[str, Any] = {
             "error": error.code.name,
             "message": error.message,
             "origin": error.origin.value,
         }
-        told |= {"details": error.details} if error.details else {}
-        told |= {"remote_traceback": error.remote_traceback} if error.remote_traceback else {}
+        data |= {"details": error.details} if error.details else {}
+        data |= {"remote_traceback": error.remote_traceback} if error.remote_traceback else {}
         if error.code in _UNREACHABLE:
-            return Exit.UNREACHABLE, told
-        return Exit.REFUSED if error.code in _REFUSED else Exit.FAILED, told
+            return Exit.UNREACHABLE, data
+        return Exit.REFUSED if error.code in _REFUSED else Exit.FAILED, data
     if isinstance(error, GenericError | ServiceError):
         return Exit.FAILED, {"error": type(error).__name__, **_fields(error)}
     code = error.code if isinstance(error, CommandError) else Exit.FAILED
@@ -215,7 +215,7 @@ def _told(error: Exception) -> tuple[Exit, dict[str, Any]]:
     return code, {"error": type(error).__name__, "message": message}
 
 
-def _is_of_generator(error: Exception) -> bool:
+def _is_codegen_error(error: Exception) -> bool:
     """Return whether an error is a CodegenError, without importing the code generator."""
     return isinstance(error, getattr(sys.modules.get("rpcfw_codegen.errors"), "CodegenError", ()))
 
@@ -226,17 +226,17 @@ def _fields(error: Exception) -> Mapping[str, Any]:
     return {"arguments": list(error.args)}
 
 
-def _in_words(error: Exception, told: Mapping[str, Any]) -> str:
+def _in_words(error: Exception, data: Mapping[str, Any]) -> str:
     if isinstance(error, RpcError):
         return f"{error.code.name}: {error.message}"
-    if "fields" in told:
-        fields = [f"{name}={to_json(value)}" for name, value in told["fields"].items()]
-        return f"{told['error']}: {', '.join(fields)}" if fields else told["error"]
-    if "arguments" in told:
-        return ": ".join([told["error"], *map(str, told["arguments"])])
-    if isinstance(error, CommandError | InterfaceError) or _is_of_generator(error):
-        return told["message"]  # type: ignore[no-any-return]  # _told always stores a str here
+    if "fields" in data:
+        fields = [f"{name}={to_json(value)}" for name, value in data["fields"].items()]
+        return f"{data['error']}: {', '.join(fields)}" if fields else data["error"]
+    if "arguments" in data:
+        return ": ".join([data["error"], *map(str, data["arguments"])])
+    if isinstance(error, CommandError | InterfaceError) or _is_codegen_error(error):
+        return data["message"]  # type: ignore[no-any-return]  # _classify always stores a str here
     if isinstance(error, OSError):
         name = f": {error.filename}" if error.filename else ""
-        return f"{told['message']}{name}"
+        return f"{data['message']}{name}"
     return f"{type(error).__name__}: {error} (use --debug for the traceback)"

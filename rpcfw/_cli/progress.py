@@ -28,15 +28,15 @@ class ProgressLine:
         self._clock = clock
         self._terminal = sys.stderr.isatty()
         self.every_s = every_s if self._terminal else LOG_S
-        self._told_s = clock() if began_s is None else began_s
+        self._shown_at_s = clock() if began_s is None else began_s
         self._shown = 0
 
     def due(self) -> bool:
         """Return whether an update is due, and if so start the next interval."""
         now_s = self._clock()
-        if now_s - self._told_s < self.every_s:
+        if now_s - self._shown_at_s < self.every_s:
             return False
-        self._told_s = now_s
+        self._shown_at_s = now_s
         return True
 
     def show(self, line: str) -> None:

@@ -58,51 +58,51 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         for words, tls in ((_HTTP, False), (_HTTP, True), (_POSTGRES, False))
     ]
     try:
-        plainly = await asking[0]
+        plain_reply = await asking[0]
         has_tls = endpoint.scheme == "tls"
-        if plainly is not None and _RPCFW in plainly:
+        if plain_reply is not None and _RPCFW in plain_reply:
             return f"it is an rpcfw server without TLS: write tcp{endpoint.address[3:]}" if has_tls else ""
-        if plainly and not plainly.startswith(b"HTTP/") and _protocol(plainly) in _KNOWN:
-            return _told(_protocol(plainly))
+        if plain_reply and not plain_reply.startswith(b"HTTP/") and _protocol(plain_reply) in _KNOWN:
+            return _mismatch_message(_protocol(plain_reply))
         # an HTTPS server may also answer plain HTTP
-        secretly, postgres = await asyncio.gather(*asking[1:])
-        if secretly is not None and _RPCFW in secretly:
+        tls_reply, postgres = await asyncio.gather(*asking[1:])
+        if tls_reply is not None and _RPCFW in tls_reply:
             return "" if has_tls else f"it is an rpcfw server with TLS: write tls{endpoint.address[3:]}"
         if postgres in (b"S", b"N"):
-            return _told("PostgreSQL")
-        if secretly:
-            return _told(f"{_protocol(secretly)} over TLS")
-        if secretly is not None or (plainly or b"").startswith(_TLS_ALERT):
+            return _mismatch_message("PostgreSQL")
+        if tls_reply:
+            return _mismatch_message(f"{_protocol(tls_reply)} over TLS")
+        if tls_reply is not None or (plain_reply or b"").startswith(_TLS_ALERT):
             # TLS without a response. An rpcfw server behaves like this if it is slow or requires a client certificate.
             if endpoint.scheme == "tcp":
                 return f"it speaks TLS: if it is an rpcfw server, write tls{endpoint.address[3:]}"
-            return "" if has_tls else _told("TLS")
-        return _told(_protocol(plainly)) if plainly else ""
+            return "" if has_tls else _mismatch_message("TLS")
+        return _mismatch_message(_protocol(plain_reply)) if plain_reply else ""
     finally:
         for one in asking:
             one.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
 
 
-def _told(protocol: str) -> str:
+def _mismatch_message(protocol: str) -> str:
     return f"it speaks {protocol}, not rpcfw; use the address that `rpcfw run` printed"
 
 
-def _protocol(said: bytes) -> str:
+def _protocol(reply: bytes) -> str:
     """Identify a protocol from the start of a response. Returns an empty string for an empty response."""
-    if not said:
+    if not reply:
         return ""
-    if said.startswith(b"HTTP/"):
-        if b"MongoDB" in said:
+    if reply.startswith(b"HTTP/"):
+        if b"MongoDB" in reply:
             return "MongoDB's protocol"
-        server = re.search(rb"^server: *([ -~]{1,40})", said, re.IGNORECASE | re.MULTILINE)
+        server = re.search(rb"^server: *([ -~]{1,40})", reply, re.IGNORECASE | re.MULTILINE)
         return f"HTTP ({server[1].decode().strip()})" if server else "HTTP"
-    if _HTTP2.match(said):
+    if _HTTP2.match(reply):
         return "HTTP/2, as gRPC does"
-    if _MYSQL.match(said):
+    if _MYSQL.match(reply):
         return "MySQL's protocol"
-    known = next((name for begin, name in _BEGINNINGS if said.startswith(begin)), "")
-    return known or f"something else, beginning with {said[:16]!r}"
+    known = next((name for begin, name in _BEGINNINGS if reply.startswith(begin)), "")
+    return known or f"something else, beginning with {reply[:16]!r}"
 
 
 async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> bytes | None:

@@ -17,7 +17,7 @@ from rpcfw.testing.timeline import FAILURE_LINES, as_html, as_text
 
 LISTED = 50
 """Maximum number of failing seeds to print. JSON output includes all of them."""
-_TELL_EVERY_S = 0.1
+_PROGRESS_INTERVAL_S = 0.1
 
 
 def play_many(
@@ -52,12 +52,12 @@ def play_many(
     took_s = time.monotonic() - began_s
     failures.sort()
     if as_json:
-        told = [{"seed": seed, "error": line, "replay": _replay(target, seed)} for seed, line in failures]
+        data = [{"seed": seed, "error": line, "replay": _replay(target, seed)} for seed, line in failures]
         summary = {"target": target, "first": seeds.start, "seeds": len(seeds), "violations": len(failures)}
-        summary |= {"events": events, "virtual_s": virtual_s, "real_s": round(took_s, 3), "failures": told}
+        summary |= {"events": events, "virtual_s": virtual_s, "real_s": round(took_s, 3), "failures": data}
         put(to_json(summary))
     else:
-        _tell(target, failures)
+        _print_failures(target, failures)
         # a scenario without hosts has no events
         played = f"{_simulated(events, virtual_s)}; " if events else ""
         put(f"{played}it took {_duration(took_s)}")
@@ -79,8 +79,8 @@ def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: b
         say(f"wrote {page}")
     lines = None if whole else FAILURE_LINES
     if as_json:
-        told = dataclasses.asdict(outcome) | {"faults": played.simulation.faults()}
-        put(to_json(told | {"timeline": as_text(trace).splitlines()} if whole else told))
+        data = dataclasses.asdict(outcome) | {"faults": played.simulation.faults()}
+        put(to_json(data | {"timeline": as_text(trace).splitlines()} if whole else data))
     else:
         if whole or outcome.error is not None:
             put_text(as_text(trace, last=lines))
@@ -99,7 +99,7 @@ def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: b
         raise SystemExit(Exit.FAILED)
 
 
-def _tell(target: str, failures: list[tuple[int, str]]) -> None:
+def _print_failures(target: str, failures: list[tuple[int, str]]) -> None:
     for seed, line in failures[:LISTED]:
         put(f"seed {seed}: {line}", f"    {_replay(target, seed)}")
     if len(failures) > LISTED:
@@ -130,7 +130,7 @@ class _Progress:
         self._total = total
         self._began_s = began_s
         self._clock = clock
-        self._line = ProgressLine(_TELL_EVERY_S, began_s, clock)
+        self._line = ProgressLine(_PROGRESS_INTERVAL_S, began_s, clock)
 
     def played(self, outcome: SeedOutcome) -> None:
         self.done += 1

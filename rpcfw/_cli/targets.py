@@ -39,7 +39,13 @@ _SILENT_S = 0.25
 
 This is long enough for a distant server to respond.
 """
-_NOBODY_THERE = (ConnectionRefusedError, FileNotFoundError, PermissionError, TimeoutError, socket.gaierror)
+_UNREACHABLE_ERRORS = (
+    ConnectionRefusedError,
+    FileNotFoundError,
+    PermissionError,
+    TimeoutError,
+    socket.gaierror,
+)
 """Connection errors which mean that no server is reachable, so protocol detection is skipped."""
 
 
@@ -169,10 +175,10 @@ class TargetServers:
         # Some registries, such as DNS, cannot list services. Resolve a candidate name instead, and ask that server for
         # its services.
         for candidate in candidates:
-            with contextlib.suppress(_NobodyError):
+            with contextlib.suppress(_NoServerError):
                 async with self._servers(candidate) as client:
                     return {service.name: service.methods for service in await self._services_at(client)}
-        raise _NobodyError(f"{self.where} has no server of {' or '.join(candidates)}")
+        raise _NoServerError(f"{self.where} has no server of {' or '.join(candidates)}")
 
     async def _greet(self, channel: Channel) -> None:
         """Connect, and fail early if the server speaks another protocol.
@@ -183,11 +189,11 @@ class TargetServers:
         try:
             await asyncio.wait([connecting], timeout=_SILENT_S)
             problem = connecting.exception() if connecting.done() else None
-            if isinstance(problem, RpcError) and isinstance(problem.__cause__, _NOBODY_THERE):
+            if isinstance(problem, RpcError) and isinstance(problem.__cause__, _UNREACHABLE_ERRORS):
                 problem.message += "" if self._is_named else "; specify a server with -e URL"
             elif problem is not None or not connecting.done():
-                if told := await other_protocol(channel.endpoint, connecting):
-                    message = f"no connection to {channel.endpoint.address}: {told}"
+                if mismatch := await other_protocol(channel.endpoint, connecting):
+                    message = f"no connection to {channel.endpoint.address}: {mismatch}"
                     raise RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
                 await asyncio.wait([connecting], timeout=_SILENT_S)
             if connecting.done():
@@ -213,7 +219,7 @@ class TargetServers:
         found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
         endpoints = sorted((registration.endpoint for registration in found), key=str)[:_ASKED]
         if not endpoints:
-            raise _NobodyError(f"{self.where} lists no server of {service}")
+            raise _NoServerError(f"{self.where} lists no server of {service}")
         async with rpcfw.connect(
             *endpoints, timeout_s=self._timeout_s, transports=self._transports
         ) as client:
@@ -230,7 +236,7 @@ def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequ
     return suggestion(service, known)
 
 
-class _NobodyError(RpcError):
+class _NoServerError(RpcError):
     def __init__(self, message: str) -> None:
         super().__init__(Code.UNAVAILABLE, message, executed=False)
 
@@ -247,10 +253,10 @@ def transports_of(
         return None
     try:
         if plain_url(url).startswith("tls://"):
-            said = TlsConfig.from_endpoint(Endpoint.parse(url))
-            ca = ca or said.ca
+            from_url = TlsConfig.from_endpoint(Endpoint.parse(url))
+            ca = ca or from_url.ca
             if cert is None:
-                cert, key = said.certificate, key or said.key
+                cert, key = from_url.certificate, key or from_url.key
         config = TlsConfig(certificate=cert, key=key, ca=ca)
         FollowingContext(config, "client")  # report invalid files once instead of for each server
     except OSError as error:

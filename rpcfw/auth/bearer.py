@@ -27,7 +27,7 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw.auth")
 
-_REFUSED_S: Final = 10.0
+_REPLACE_INTERVAL_S: Final = 10.0
 """Minimum interval between two attempts to replace a rejected token."""
 _UNARY = CallKind.UNARY
 
@@ -85,7 +85,7 @@ class BearerToken:
         self._source: Refreshed[str | Token] | None = None
         self._file: FollowedFile[str] | None = None
         if isinstance(token, Path):
-            self._file = FollowedFile(token, _token_in)
+            self._file = FollowedFile(token, _parse_token_file)
         elif isinstance(token, str):
             self._use(token, math.inf, 0.0)
         elif callable(token):
@@ -108,9 +108,9 @@ class BearerToken:
             return send
 
         async def send_current(call: Call) -> Any:
-            if (self._source is not None and self._source.is_fetching_here) or _has_own(call):
+            if (self._source is not None and self._source.is_fetching_here) or _has_authorization(call):
                 return await handler(call)
-            await self._see_to_token(call)
+            await self._ensure_token(call)
             sent = self._value
             try:
                 result = await handler(self._with_token(call))
@@ -131,9 +131,13 @@ class BearerToken:
     def _with_token(self, call: Call) -> Call:
         if not call.metadata_bytes:
             return msgspec.structs.replace(call, metadata_bytes=self._sent)
-        return call if _has_own(call) else call.with_metadata({"authorization": f"Bearer {self._value}"})
+        return (
+            call
+            if _has_authorization(call)
+            else call.with_metadata({"authorization": f"Bearer {self._value}"})
+        )
 
-    async def _see_to_token(self, call: Call) -> None:
+    async def _ensure_token(self, call: Call) -> None:
         """Load or refresh the token if necessary. Raises RpcError if no token is available."""
         if self._file is not None:
             self._read(self._file)
@@ -143,16 +147,16 @@ class BearerToken:
         if now >= self._ends_at:
             await self._source.wait(call)
         elif now >= self._renew_at:
-            self._renew_at = now + _REFUSED_S  # delay the next attempt in case this one fails
+            self._renew_at = now + _REPLACE_INTERVAL_S  # delay the next attempt in case this one fails
             self._source.begin()
 
     async def _replace(self, call: Call, refused: str) -> bool:
         """Try to replace a rejected token. Return whether a different token is now available."""
         now = asyncio.get_running_loop().time()
-        if self._value == refused and now - self._replaced_at >= _REFUSED_S:
+        if self._value == refused and now - self._replaced_at >= _REPLACE_INTERVAL_S:
             self._replaced_at = now
             if self._file is not None:
-                self._file.look_now()
+                self._file.force_check()
                 self._read(self._file)
             elif self._source is not None:
                 await self._source.wait(call)
@@ -165,11 +169,11 @@ class BearerToken:
         if not _is_refused(error):
             return
         now = asyncio.get_running_loop().time()
-        if self._value == sent and now - self._replaced_at >= _REFUSED_S:
+        if self._value == sent and now - self._replaced_at >= _REPLACE_INTERVAL_S:
             self._replaced_at = now
             self._ends_at = -math.inf
             if self._file is not None:
-                self._file.look_now()
+                self._file.force_check()
 
     def _read(self, file: FollowedFile[str]) -> None:
         if self._value:
@@ -202,11 +206,11 @@ class BearerToken:
         )
 
 
-def _has_own(call: Call) -> bool:
+def _has_authorization(call: Call) -> bool:
     return b"authorization" in call.metadata_bytes and "authorization" in call.metadata
 
 
-def _token_in(data: bytes) -> str:
+def _parse_token_file(data: bytes) -> str:
     """Parse the content of a token file. Raises ValueError if it is invalid."""
     token = secret_text_of(data).strip().removeprefix("Bearer ")
     if not token or not token.isascii() or not token.isprintable():

@@ -13,7 +13,7 @@ from rpcfw._core.text.logs import get_logger
 logger = get_logger("rpcfw.auth")
 
 T = TypeVar("T")
-_LOOK_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 """Minimum interval between checks for changes."""
 
 
@@ -29,7 +29,7 @@ class FollowedFile(Generic[T]):
         self.path = path
         self._parse = parse
         self._stamp: tuple[int, ...] | None = None
-        self._looked_at = -1.0
+        self._checked_at = -1.0
 
     def read(self) -> T:
         """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
@@ -44,9 +44,9 @@ class FollowedFile(Generic[T]):
     def changed(self) -> T | None:
         """Return the new value if the file has changed, otherwise None. An invalid file is logged once and ignored."""
         now = asyncio.get_running_loop().time()
-        if 0 <= now - self._looked_at < _LOOK_S:
+        if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None
-        self._looked_at = now
+        self._checked_at = now
         if self._stamped() == self._stamp:
             return None
         try:
@@ -55,9 +55,9 @@ class FollowedFile(Generic[T]):
             logger.warning("%s; still using its previous content", error)
             return None
 
-    def look_now(self) -> None:
+    def force_check(self) -> None:
         """Make the next call to `changed` check the file regardless of the polling interval."""
-        self._looked_at = -1.0
+        self._checked_at = -1.0
 
     def _stamped(self) -> tuple[int, ...] | None:
         try:

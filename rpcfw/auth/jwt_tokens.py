@@ -94,7 +94,7 @@ class JwtTokens(TokenVerifier):
         self._known: dict[bytes, Principal] = {}
         self._file: FollowedFile[Sequence[VerifyingKey]] | None = None
         self._source: Refreshed[Key] | None = None
-        self._fetched_at = self._asked_at = -math.inf
+        self._fetched_at = self._requested_at = -math.inf
         if isinstance(keys, Path):
             self._file = FollowedFile(keys, lambda data: read_key_file(data, self._algorithms))
             self._keys = self._file.read()
@@ -121,7 +121,7 @@ class JwtTokens(TokenVerifier):
             self._check_issuer(token)
         if self._source is not None and not self._keys:
             return self._check_with_new_keys(call, token)
-        if self._source is not None and self._may_ask(_OLD_S):
+        if self._source is not None and self._should_fetch(_OLD_S):
             self._source.begin()
         if known is not None:
             if wall_clock() >= known.expires_at:
@@ -129,7 +129,7 @@ class JwtTokens(TokenVerifier):
             return known
         if (principal := self._verify(token)) is not None:
             return principal
-        if self._source is not None and (self._source.is_fetching or self._may_ask(_UNKNOWN_S)):
+        if self._source is not None and (self._source.is_fetching or self._should_fetch(_UNKNOWN_S)):
             return self._check_with_new_keys(call, token)
         raise refused(UNKNOWN_KEY)
 
@@ -164,15 +164,15 @@ class JwtTokens(TokenVerifier):
         self._keys = keys
         self._known.clear()  # tokens of a removed key are no longer valid
 
-    def _may_ask(self, age_s: float) -> bool:
+    def _should_fetch(self, age_s: float) -> bool:
         """Return whether the keys are older than `age_s` and no fetch was started recently.
 
         If this returns True, the caller must start a fetch.
         """
         now = asyncio.get_running_loop().time()
-        may = now - self._fetched_at >= age_s and now - self._asked_at >= _UNKNOWN_S
+        may = now - self._fetched_at >= age_s and now - self._requested_at >= _UNKNOWN_S
         if may:
-            self._asked_at = now
+            self._requested_at = now
         return may
 
     def _candidates(self, token: str) -> list[VerifyingKey]:
@@ -206,7 +206,7 @@ class JwtTokens(TokenVerifier):
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
                 continue
             except jwt.PyJWTError as error:
-                raise refused(_told(error)) from None
+                raise refused(_rejection_message(error)) from None
             return self._remember(token, claims)
         return None
 
@@ -281,7 +281,7 @@ def _expired() -> RpcError:
     return refused("the token has expired; get a new one")
 
 
-def _told(error: jwt.PyJWTError) -> str:
+def _rejection_message(error: jwt.PyJWTError) -> str:
     """Return the error message for a correctly signed but invalid token, without quoting its claims."""
     if isinstance(error, jwt.InvalidAudienceError):
         return "the token is for another service: its audience does not match"

@@ -66,7 +66,7 @@ class StaticTokens:
             ValueError: If the file cannot be read or is invalid.
         """
         tokens = cls({})
-        tokens._file = FollowedFile(Path(path), _tokens_in)
+        tokens._file = FollowedFile(Path(path), _parse_token_file)
         tokens._known = _by_hash(tokens._file.read())
         return tokens
 
@@ -98,7 +98,7 @@ def _digest(token: str) -> bytes:
     return digest
 
 
-def _tokens_in(data: bytes) -> Mapping[str, Principal]:
+def _parse_token_file(data: bytes) -> Mapping[str, Principal]:
     """Parse a token file. Raises ValueError with a message that does not quote the content."""
     text = secret_text_of(data)
     try:
@@ -111,13 +111,15 @@ def _tokens_in(data: bytes) -> Mapping[str, Principal]:
         raise ValueError(
             'it must be an object such as {"sha256:...": {"name": "deployer", "roles": ["admin"]}}'
         )
-    return {token: Principal(who["name"], frozenset(who.get("roles", ()))) for token, who in written.items()}
+    return {
+        token: Principal(entry["name"], frozenset(entry.get("roles", ()))) for token, entry in written.items()
+    }
 
 
-def _is_principal(who: Any) -> bool:
-    if not isinstance(who, dict) or not who.keys() <= {"name", "roles"}:
+def _is_principal(entry: Any) -> bool:
+    if not isinstance(entry, dict) or not entry.keys() <= {"name", "roles"}:
         return False
-    name, roles = who.get("name"), who.get("roles", [])
+    name, roles = entry.get("name"), entry.get("roles", [])
     return (
         isinstance(name, str)
         and bool(name)

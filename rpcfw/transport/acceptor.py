@@ -118,7 +118,7 @@ class Acceptor:
             logger.warning(what)
 
 
-def accepts_by_itself(loop: asyncio.AbstractEventLoop) -> bool:
+def needs_loop_server(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether `loop.create_server` must be used instead of `Acceptor`.
 
     A simulated network has no real sockets, and the Windows event loop does not support `add_reader`.

@@ -104,7 +104,7 @@ class TlsConfig:
         """
         labels = endpoint.labels
         for name in labels:
-            if meant := _meant(name):
+            if meant := _intended_option(name):
                 raise ValueError(f"{endpoint.address}: {name}= is not a TLS option; did you mean {meant}=?")
         verify_client = labels.get("verify_client", "0")
         if verify_client not in _SWITCH:
@@ -121,7 +121,7 @@ class TlsConfig:
             raise ValueError(f"{endpoint.address}: {error}") from None
 
 
-def _meant(name: str) -> str | None:
+def _intended_option(name: str) -> str | None:
     """Return the TLS option that a label is probably a misspelling of, or None for unrelated labels."""
     if name in TLS_LABELS:
         return None

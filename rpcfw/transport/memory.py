@@ -114,7 +114,7 @@ class MemoryLink(asyncio.Transport):
         self._receiver: asyncio.BufferedProtocol | None = None
         self._inbox: deque[bytes | memoryview] = deque()
         self._inbox_bytes = 0
-        self._no_more = False  # the peer has sent everything
+        self._peer_closed = False  # the peer has sent everything
         self._scheduled = False
         self._reading_paused = False
         self._writing_paused = False
@@ -166,18 +166,18 @@ class MemoryLink(asyncio.Transport):
     def _pause_writing(self) -> None:
         if not self._writing_paused and self._receiver is not None:
             self._writing_paused = True
-            self._tell(self._receiver.pause_writing)
+            self._notify(self._receiver.pause_writing)
 
     def _drained(self) -> None:
         """Resume writing or finish closing after the peer has read data. Runs in the peer's context."""
         if self._writing_paused and self._peer._inbox_bytes <= self._low and not self._closing:
             self._writing_paused = False
             if self._receiver is not None:
-                self.context.run(self._tell, self._receiver.resume_writing)
+                self.context.run(self._notify, self._receiver.resume_writing)
         if self._closing and not self._peer._inbox:
             self._lose(None)
 
-    def _tell(self, callback: Callable[[], None]) -> None:
+    def _notify(self, callback: Callable[[], None]) -> None:
         try:
             callback()
         except Exception as error:
@@ -204,7 +204,7 @@ class MemoryLink(asyncio.Transport):
         self._wake()
 
     def _wake(self) -> None:
-        if not self._scheduled and self.is_reading() and (self._inbox or self._no_more):
+        if not self._scheduled and self.is_reading() and (self._inbox or self._peer_closed):
             self._scheduled = True
             self._loop.call_soon(self._deliver, context=self.context)
 
@@ -223,8 +223,8 @@ class MemoryLink(asyncio.Transport):
                 left -= filled
                 receiver.buffer_updated(filled)
                 self._peer._drained()
-            if self._no_more and not self._inbox and self.is_reading():
-                self._no_more = False  # eof_received is called once
+            if self._peer_closed and not self._inbox and self.is_reading():
+                self._peer_closed = False  # eof_received is called once
                 if not receiver.eof_received():
                     self.close()
         except Exception as error:
@@ -264,7 +264,7 @@ class MemoryLink(asyncio.Transport):
         if peer._closing:
             peer._lose(None)  # the peer was waiting for this end to read its remaining data
         else:
-            peer._no_more = True
+            peer._peer_closed = True
             peer._wake()
         if not peer._inbox:
             self._lose(None)

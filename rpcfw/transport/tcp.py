@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Any, Self
 
 from rpcfw._core.endpoint import Endpoint
-from rpcfw.transport.acceptor import Acceptor, accepts_by_itself
+from rpcfw.transport.acceptor import Acceptor, needs_loop_server
 from rpcfw.transport.failure import unlistenable
 from rpcfw.transport.link import Link, Listener, ReceiverFactory
 from rpcfw.transport.listener import SocketListener
@@ -118,7 +118,7 @@ class ServerSockets:
         self, family: int, address: tuple[Any, ...], port: int, receiver: ReceiverFactory
     ) -> tuple[Acceptor | asyncio.Server, int]:
         loop = asyncio.get_running_loop()
-        if accepts_by_itself(loop):
+        if needs_loop_server(loop):
             server = await loop.create_server(
                 receiver,
                 address[0],

@@ -72,7 +72,7 @@ class UnixTransport:
         if too_long := _too_long(endpoint):
             raise OSError(errno.ENAMETOOLONG, too_long)
         mode = _mode(endpoint, self._mode)
-        await _make_room(endpoint)
+        await _remove_stale_socket(endpoint)
         try:
             return await self._serve(endpoint, receiver, mode)
         except OSError as error:
@@ -98,7 +98,7 @@ class UnixTransport:
         return SocketListener(endpoint, [acceptor], before_close=lambda: _remove(path, file))
 
 
-async def _make_room(endpoint: Endpoint) -> None:
+async def _remove_stale_socket(endpoint: Endpoint) -> None:
     """Remove a stale socket file. Raises OSError if the path is in use."""
     path = endpoint.path
     try:

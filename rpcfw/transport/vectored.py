@@ -22,11 +22,11 @@ def vectored_write(link: Link) -> VectoredWrite:
     `close`, and loops forever if the last buffer is empty.
     """
     if type(link).__module__ == "asyncio.selector_events" and sys.version_info >= (3, 12):
-        return _steady(cast(asyncio.Transport, link))
+        return _safe_writelines(cast(asyncio.Transport, link))
     return link.writelines
 
 
-def _steady(transport: asyncio.Transport) -> VectoredWrite:
+def _safe_writelines(transport: asyncio.Transport) -> VectoredWrite:
     def write(parts: Sequence[bytes | bytearray | memoryview]) -> None:
         if transport.is_closing():
             return

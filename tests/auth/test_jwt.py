@@ -166,7 +166,7 @@ async def test_keys_in_a_file_are_rotated_by_their_ids(tmp_path: Path):
     assert "not signed by a key" in await reason(tokens, new)
     path.write_text(json.dumps({"keys": [jwk(OTHER, "2")]}))
     assert tokens._file is not None
-    tokens._file.look_now()
+    tokens._file.force_check()
     assert checked(tokens, new).name == "ada"
     assert "not signed by a key" in await reason(tokens, old)  # though it was known
 
@@ -185,7 +185,7 @@ async def test_a_function_is_asked_for_keys_at_first_and_for_a_key_that_is_new()
     keys.append(jwk(OTHER, "2"))
     new = signed(OTHER, name="2")
     assert "not signed by a key" in await reason(tokens, new)  # it was asked just now
-    tokens._fetched_at = tokens._asked_at = loop.time() - 11
+    tokens._fetched_at = tokens._requested_at = loop.time() - 11
     assert (await checked(tokens, new)).name == "ada"
     assert len(asked) == 2
 

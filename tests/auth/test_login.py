@@ -246,7 +246,7 @@ async def test_tokens_in_a_file_count_from_when_it_changes(tmp_path: Path):
         assert await ada.get() == "ada"
         path.write_text(json.dumps({BOB: {"name": "bob"}}))
         assert tokens._file is not None
-        tokens._file.look_now()
+        tokens._file.force_check()
         assert await outcome(ada.get()) == REFUSED
 
 

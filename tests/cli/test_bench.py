@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rpcfw._cli.bench.command import _so_far
+from rpcfw._cli.bench.command import _progress_line
 from rpcfw._cli.bench.generator import BenchTarget
 from rpcfw._cli.bench.load import Plan
 from rpcfw._cli.bench.report import BenchReport
@@ -485,8 +485,8 @@ def test_the_rows_of_the_histogram_are_the_calls_by_latency() -> None:
 
 def test_progress_shows_calls_rate_p99_and_errors() -> None:
     results = Results(elapsed_s=4.0)
-    assert _so_far(results) == "4 s: 0 calls, 0/s, p99 -, errors 0"
+    assert _progress_line(results) == "4 s: 0 calls, 0/s, p99 -, errors 0"
     for _ in range(4000):
         results.latencies.record(0.25)
     results.fail(ValueError("x"), 0.1)
-    assert _so_far(results) == "4 s: 4,001 calls, 1,000/s, p99 250 ms, errors 1"
+    assert _progress_line(results) == "4 s: 4,001 calls, 1,000/s, p99 250 ms, errors 1"

@@ -27,7 +27,7 @@ from rpcfw._cli.targets import TargetServers
 from rpcfw._cli.values import ValueProblem
 from rpcfw._core.interface import CallKind, Schema, service_schema
 
-TELL_EVERY_S = 1.0
+PROGRESS_INTERVAL_S = 1.0
 """Interval between progress updates in a terminal. Each update takes about 1 ms and delays the calls in flight."""
 
 
@@ -63,10 +63,10 @@ def bench(options: BenchOptions) -> None:
     """Run the load and print the report. Exits with `Exit.FAILED` if no call succeeded, and with 130 after Ctrl-C."""
     _check(options)
     target = asyncio.run(_resolved(options))
-    progress = ProgressLine(TELL_EVERY_S)
+    progress = ProgressLine(PROGRESS_INTERVAL_S)
 
     def tell(results: Results) -> None:
-        progress.show(_so_far(results))
+        progress.show(_progress_line(results))
 
     try:
         if options.processes == 1:
@@ -176,7 +176,7 @@ def _check(options: BenchOptions) -> None:
         )
 
 
-def _so_far(results: Results) -> str:
+def _progress_line(results: Results) -> str:
     rate = results.calls / results.elapsed_s if results.elapsed_s else 0.0
     p99 = time_in_words(results.latencies.percentile(99)) if results.latencies.count else "-"
     return f"{results.elapsed_s:.0f} s: {results.calls:,} calls, {rate:,.0f}/s, p99 {p99}, errors {results.failed:,}"

@@ -141,11 +141,11 @@ class Generator:
             return Results()
         self._shares.begin()
         self._load = Load(self._call, self._plan, self._clock, grace_s=self._grace_s)
-        telling = asyncio.get_running_loop().create_task(_keep_telling(self._load, tell, every_s))
+        reporter = asyncio.get_running_loop().create_task(_report_periodically(self._load, tell, every_s))
         try:
             await self._load.run()
         finally:
-            telling.cancel()
+            reporter.cancel()
         self._load.results.nodes = self._shares.counts()
         return self._load.results
 
@@ -231,7 +231,7 @@ def _call(
     return read
 
 
-async def _keep_telling(load: Load, tell: Callable[[Results], None], every_s: float) -> None:
+async def _report_periodically(load: Load, tell: Callable[[Results], None], every_s: float) -> None:
     while True:
         await asyncio.sleep(every_s)
         tell(load.measure())

@@ -27,7 +27,7 @@ from rpcfw.errors import Code, RpcError
 
 _SETTLE_S = 5.0
 """Seconds to wait for a process to exit before killing it."""
-_TELL_EVERY_S = 0.5
+_REPORT_INTERVAL_S = 0.5
 """Interval between interim results. Each report takes about 1 ms and delays the calls in flight."""
 _GO, _STOP = "go", "stop"
 
@@ -88,7 +88,7 @@ class GeneratorProcesses:
             RpcError: If the server rejected the call.
             CommandError: If a process failed for another reason.
         """
-        waiting, ready, told_s = set(self._results), 0, math.inf
+        waiting, ready, reported_s = set(self._results), 0, math.inf
         while waiting:
             for link in wait(list(waiting), every_s):
                 assert isinstance(link, Connection)
@@ -96,7 +96,7 @@ class GeneratorProcesses:
                 if kind == "ready":
                     ready += 1
                     if ready == len(self._results):
-                        told_s = time.monotonic()
+                        reported_s = time.monotonic()
                         self._send(_GO)
                 elif kind == "failed":
                     raise _error(*content)
@@ -104,8 +104,8 @@ class GeneratorProcesses:
                     self._results[link] = content
                     waiting -= {link} if kind == "done" else set()
             now_s = time.monotonic()
-            if now_s - told_s >= every_s:
-                told_s = now_s
+            if now_s - reported_s >= every_s:
+                reported_s = now_s
                 tell(merged(self._results.values()))
         return merged(self._results.values())
 
@@ -158,7 +158,7 @@ async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Con
 
     async with Generator(target, plan) as generator:
 
-        def heard() -> None:
+        def on_command() -> None:
             try:
                 word = link.recv()
             except (EOFError, OSError):
@@ -172,11 +172,11 @@ async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Con
             with contextlib.suppress(OSError):
                 link.send(("results", results))
 
-        loop.add_reader(link.fileno(), heard)
+        loop.add_reader(link.fileno(), on_command)
         try:
             await generator.warm_up(warm_up_s)
             link.send(("ready", None))
             await go.wait()
-            return await generator.measure(tell, _TELL_EVERY_S)
+            return await generator.measure(tell, _REPORT_INTERVAL_S)
         finally:
             loop.remove_reader(link.fileno())

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from rpcfw._cli.bench.results import Results
 from rpcfw.errors import Code, Origin, RpcError
 
-HOPELESS = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED)
+FATAL_CODES = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED)
 """Error codes that abort the test if the first call fails with one, because every other call would fail too."""
 _MAX_BURST = 64
 """Maximum number of calls to start per event loop iteration, so that a lagging generator still reads replies."""
@@ -117,7 +117,7 @@ class Load:
         """Make the calls, then wait up to the grace period for those still running.
 
         Raises:
-            RpcError: If the first call fails with one of the codes in `HOPELESS`.
+            RpcError: If the first call fails with one of the codes in `FATAL_CODES`.
         """
         self._cpu_began_s = time.process_time()
         self._began = self._clock.now()
@@ -142,8 +142,8 @@ class Load:
 
     def stop(self) -> None:
         """Start no more calls, and cancel those in progress, which count as unfinished. `run` then returns."""
-        self._begin_no_more()
-        self._cut_off()
+        self._stop_starting()
+        self._cancel_running()
 
     def measure(self) -> Results:
         """Update the elapsed times in the results, and return them."""
@@ -177,7 +177,7 @@ class Load:
             except Exception as error:
                 self._failed(error, clock() - started)
                 # yield, because the call may have failed without suspending
-                await self._clock.wait(_PAUSE_S if _never_left(error) else 0)
+                await self._clock.wait(_PAUSE_S if _was_not_sent(error) else 0)
             except asyncio.CancelledError:
                 results.unfinished += 1
                 raise
@@ -220,21 +220,21 @@ class Load:
     def _failed(self, error: Exception, took_s: float) -> None:
         first = not self.results.errors and not self.results.latencies.count
         self.results.fail(error, took_s)
-        if first and isinstance(error, RpcError) and error.code in HOPELESS:
+        if first and isinstance(error, RpcError) and error.code in FATAL_CODES:
             self._refusal = error
-            self._begin_no_more()
+            self._stop_starting()
 
     def _start(self, calling: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(calling)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
-    def _begin_no_more(self) -> None:
+    def _stop_starting(self) -> None:
         self._stopped = True
         if self._pacing is not None:
             self._pacing.cancel()  # it may be sleeping until a much later call
 
-    def _cut_off(self) -> None:
+    def _cancel_running(self) -> None:
         for task in self._running:
             task.cancel()
 
@@ -253,7 +253,7 @@ def share(plan: Plan, parts: int) -> list[Plan]:
     ]
 
 
-def _never_left(error: Exception) -> bool:
+def _was_not_sent(error: Exception) -> bool:
     return isinstance(error, RpcError) and error.executed is False and error.origin is not Origin.REMOTE
 
 

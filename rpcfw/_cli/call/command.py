@@ -82,7 +82,7 @@ async def _call(options: CallOptions) -> None:
             await _print_reply(stub, method, arguments, options.as_json)
         finally:  # the route is most useful when the call fails
             if options.why:
-                _tell_why(route, options.as_json)
+                _print_route(route, options.as_json)
         if options.show_metadata:
             for key, value in replied.items():
                 say(f"{key}: {value if isinstance(value, str) else to_json(value)}")
@@ -104,7 +104,7 @@ def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallO
     return found
 
 
-def _tell_why(route: CallRoute, as_json: bool) -> None:
+def _print_route(route: CallRoute, as_json: bool) -> None:
     if as_json:
         start = route.notes[0].at if route.notes else 0.0
         notes = [
@@ -113,9 +113,9 @@ def _tell_why(route: CallRoute, as_json: bool) -> None:
         ]
         say(to_json(notes))
     else:
-        said = CallRoute()
-        said.notes += [Note(note.at, as_line(note.who), as_line(note.what)) for note in route.notes]
-        say_text(str(said) or "no routing decisions were made: the call had only one endpoint")
+        sanitized = CallRoute()
+        sanitized.notes += [Note(note.at, as_line(note.who), as_line(note.what)) for note in route.notes]
+        say_text(str(sanitized) or "no routing decisions were made: the call had only one endpoint")
 
 
 async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, Any], as_json: bool) -> None:

@@ -200,7 +200,7 @@ class LiveInventory:
         self._following: dict[str, asyncio.Task[None]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._naming: asyncio.Task[None] | None = None
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self._problem = ""
 
     @property
@@ -241,14 +241,14 @@ class LiveInventory:
     async def __aiter__(self) -> AsyncIterator[list[Entry]]:
         loop = asyncio.get_running_loop()
         while True:
-            self._news.clear()
+            self._updated.clear()
             listed = in_order(registration for snapshot in self._listed.values() for registration in snapshot)
             await self._ask_these({one.endpoint.address: one.endpoint for one in listed})
             yield [entry_of(one, self._states.get(one.endpoint.address)) for one in listed]
             until = loop.time() + POLL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(until):
-                    await self._news.wait()
+                    await self._updated.wait()
 
     async def _look_for_names(self) -> None:
         while True:
@@ -272,7 +272,7 @@ class LiveInventory:
         async with contextlib.aclosing(watch) as snapshots:
             async for snapshot in snapshots:
                 self._listed[name] = snapshot
-                self._news.set()
+                self._updated.set()
 
     async def _ask_these(self, endpoints: Mapping[str, Endpoint]) -> None:
         """Start polling newly listed servers, and stop polling those that were removed."""
@@ -290,14 +290,14 @@ class LiveInventory:
             before = self._states.get(address)
             state = self._states[address] = await self._clients.ask(endpoint)
             if before is None or _changed(before, state):
-                self._news.set()
+                self._updated.set()
             await asyncio.sleep(POLL_S)
 
 
 def _changed(before: ServerState, after: ServerState) -> bool:
     """Return whether a change should be shown immediately instead of at the next poll."""
-    told = [(bool(a.reason), a.load.get("draining"), a.load.get("unhealthy")) for a in (before, after)]
-    return told[0] != told[1]
+    flags = [(bool(a.reason), a.load.get("draining"), a.load.get("unhealthy")) for a in (before, after)]
+    return flags[0] != flags[1]
 
 
 def in_order(registrations: Any) -> list[Registration]:

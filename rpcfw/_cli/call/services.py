@@ -39,7 +39,7 @@ HEADERS = (
     ),
     "NOTE",
 )
-_SPARED = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
+_OPTIONAL_COLUMNS = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
 """Columns to leave out in a narrow terminal, in this order."""
 _GAP = 3
 _NOTE_WIDTH = 40
@@ -105,12 +105,12 @@ async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> No
 
 async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
     """Reprint the table whenever something other than the load changes. Used if stdout is not a terminal."""
-    told: object = None
+    printed: object = None
     async for entries in live:
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
-        if (known, live.problem, live.silent) == told:
+        if (known, live.problem, live.silent) == printed:
             continue
-        told = known, live.problem, live.silent
+        printed = known, live.problem, live.silent
         put(f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S}  {_state(live, url)}")
         if entries:
             put_table(*_table(entries))
@@ -129,7 +129,7 @@ async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> N
             parts: list[RenderableType] = [table_of(*_table(entries))]
             if not entries:
                 parts = [Text(as_line(_state(live, url) if live.silent else _nothing(url, names)))]
-            parts += [Text(), Text(as_line(_footing(live, url, entries)))]
+            parts += [Text(), Text(as_line(_footer(live, url, entries)))]
             screen.update(Group(*parts), refresh=True)
 
 
@@ -140,7 +140,7 @@ def _state(live: LiveInventory, url: str) -> str:
     return f"{shown(url)} has not answered yet" if live.silent else shown(url)
 
 
-def _footing(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
+def _footer(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
     servers = len({entry.registration.endpoint.address for entry in entries})
     time = f"{datetime.datetime.now().astimezone():%H:%M:%S}"
     return f"{time}  {shown(url)}  {servers} servers{'  ' + live.problem if live.problem else ''}  Ctrl-C to quit"
@@ -151,7 +151,7 @@ def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
     columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
     note = min(_NOTE_WIDTH, max(map(len, columns[-1])))
-    for name in _SPARED:
+    for name in _OPTIONAL_COLUMNS:
         if sum(max(map(len, column)) + _GAP for column in columns[:-1]) + note <= room:
             break
         columns = [column for column in columns if column[0] != name]

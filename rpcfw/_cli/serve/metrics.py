@@ -85,7 +85,7 @@ async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)  # left behind by the previous worker with this number
 
-    async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def send_metrics(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         from prometheus_client import REGISTRY
 
         close_on_fork(writer.get_extra_info("socket"))
@@ -95,7 +95,7 @@ async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
             await writer.drain()
         writer.close()
 
-    server = await asyncio.start_unix_server(tell, path)
+    server = await asyncio.start_unix_server(send_metrics, path)
     close_on_fork(server.sockets[0])
     try:
         yield

@@ -43,10 +43,10 @@ class RegistrationOptions:
     probes: str = ""
 
     def __post_init__(self) -> None:
-        told = "--advertise" if self.advertise else "--weight" if self.weight is not None else ""
-        told = told or ("--label" if self.labels else "")
-        if told and not self.register:
-            raise CommandError(f"{told} requires a registry: add --register URL", Exit.USAGE)
+        option = "--advertise" if self.advertise else "--weight" if self.weight is not None else ""
+        option = option or ("--label" if self.labels else "")
+        if option and not self.register:
+            raise CommandError(f"{option} requires a registry: add --register URL", Exit.USAGE)
 
 
 class Registrations:

@@ -57,14 +57,14 @@ def run(
         except ValueError as error:
             raise CommandError(str(error), Exit.USAGE) from error
 
-    def tell(server: rpcfw.Server, hint: str) -> None:
-        _tell([rpcfw.Endpoint.parse(peer) for peer in peers] or [server.endpoint])
+    def on_serving(server: rpcfw.Server, hint: str) -> None:
+        _print_usage([rpcfw.Endpoint.parse(peer) for peer in peers] or [server.endpoint])
 
     prepare_process()
     start_logging()
     with Shutdown(say) as shutdown, asyncio.Runner(loop_factory=loop_factory(uvloop)) as runner:
         try:
-            runner.run(serve_opened(opened(make), RunOptions("the registry"), tell, shutdown))
+            runner.run(serve_opened(opened(make), RunOptions("the registry"), on_serving, shutdown))
         except (ValueError, OSError) as error:
             if not failed_in(error):
                 raise
@@ -121,7 +121,7 @@ def _replicated(
         raise CommandError(f"--data {options.data}: {error.strerror or error}", Exit.USAGE) from error
 
 
-def _tell(endpoints: Sequence[rpcfw.Endpoint]) -> None:
+def _print_usage(endpoints: Sequence[rpcfw.Endpoint]) -> None:
     first = endpoints[0]
     if first.scheme in ("tcp", "tls"):
         url = f"rpcfw://{','.join(map(_place, endpoints))}{'?ca=FILE' if first.scheme == 'tls' else ''}"

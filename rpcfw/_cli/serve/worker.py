@@ -34,7 +34,7 @@ def main(descriptor: str, options_json: str) -> None:
     link.set_inheritable(False)
     close_on_fork(link)
     reserved: Future[Sequence[str]] = Future()
-    telling: list[asyncio.Task[None]] = []
+    reporters: list[asyncio.Task[None]] = []
 
     async def claim(endpoints: Sequence[Endpoint]) -> Sequence[str]:
         if options.reload:
@@ -44,9 +44,9 @@ def main(descriptor: str, options_json: str) -> None:
         link.sendall(PortRequest([str(endpoint) for endpoint in endpoints]).to_line())
         return await asyncio.wrap_future(reserved)
 
-    def tell(server: rpcfw.Server, hint: str) -> None:
+    def on_serving(server: rpcfw.Server, hint: str) -> None:
         link.sendall(_status(server, hint).to_line())
-        telling.append(asyncio.get_running_loop().create_task(_report_changes(link, server, hint)))
+        reporters.append(asyncio.get_running_loop().create_task(_report_changes(link, server, hint)))
         _send_heartbeats(link)
 
     with reporting(debug=options.debug), Shutdown(ignore, supervised=True) as shutdown:
@@ -54,7 +54,7 @@ def main(descriptor: str, options_json: str) -> None:
             target=_follow_orders, args=(link, reserved, shutdown), name="rpcfw-link", daemon=True
         ).start()
         try:
-            serve(options, tell, shutdown, claim=claim)
+            serve(options, on_serving, shutdown, claim=claim)
         except Exception as error:
             if options.reload:
                 link.sendall(Sources(own_files(error)).to_line())
@@ -75,13 +75,13 @@ def _send_heartbeats(link: socket.socket) -> None:
 
 async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) -> None:
     """Report the health of the services to the supervisor whenever it changes."""
-    told = server.health.unhealthy()
+    reported = server.health.unhealthy()
     with contextlib.suppress(OSError):  # the supervisor is gone
         while not server.health.ended:
-            if told == server.health.unhealthy():
+            if reported == server.health.unhealthy():
                 await server.health.changed()
                 continue
-            told = server.health.unhealthy()
+            reported = server.health.unhealthy()
             # send from a thread, so that an unresponsive supervisor cannot block the event loop
             await asyncio.to_thread(link.sendall, _status(server, hint).to_line())
 

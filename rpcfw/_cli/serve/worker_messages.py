@@ -20,8 +20,8 @@ class _Message:
     @classmethod
     def from_line(cls, line: bytes) -> Self:
         """Decode a message."""
-        told: dict[str, Any] = json.loads(line)
-        return cls(**told)
+        fields: dict[str, Any] = json.loads(line)
+        return cls(**fields)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
