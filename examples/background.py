@@ -1,4 +1,4 @@
-"""A server's process, and the tasks beside its calls."""
+"""Run a server process and its background tasks."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import rpcfw
 from rpcfw.raft import JournalDamaged
 
 Start: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
-"""Runs something in the background."""
+"""A function that starts a coroutine as a background task."""
 
 _REASONS = (OSError, ValueError, rpcfw.RpcError, JournalDamaged)
-"""What can end a server without being a fault of its code."""
+"""Operational errors, which are reported without a traceback."""
 
 
 def run(name: str, serving: Coroutine[Any, Any, None]) -> None:
-    """Run a server to its end, and exit with the reason if there is one."""
+    """Run a server until it stops. If an operational error stops it, exit with that error's message."""
     try:
         asyncio.run(serving)
     except KeyboardInterrupt:
@@ -35,7 +35,7 @@ def run(name: str, serving: Coroutine[Any, Any, None]) -> None:
 
 @contextlib.asynccontextmanager
 async def background() -> AsyncIterator[Start]:
-    """Tasks that end with the block, and end it when they fail."""
+    """Yield a function that starts tasks. The tasks are cancelled on exit, and a failed task aborts the block."""
     running: set[asyncio.Task[None]] = set()
 
     def start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -1,4 +1,4 @@
-"""Recorded data in an HTML page that needs nothing else: no network, and no other file."""
+"""Embed recorded data in a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 
 def as_html(template: Path, data: Any) -> str:
-    """The page of a template, with the data where that says ``@DATA@``: in a script element of the type JSON.
+    """Render a template, replacing ``@DATA@`` in its JSON script element with `data`.
 
-    Equal data give equal pages. Texts stay texts, whatever is in them.
+    The output is deterministic, and strings are escaped so that they cannot be interpreted as HTML.
     """
     packed = json.dumps(data, separators=(",", ":"))
-    for character in "&<>":  # so that none is taken for markup
+    for character in "&<>":  # escape HTML markup
         packed = packed.replace(character, f"\\u{ord(character):04x}")
     return template.read_text(encoding="utf-8").replace("@DATA@", packed, 1)

@@ -1,4 +1,4 @@
-"""Run a program whose output may be closed before its end, as by `head`."""
+"""Run a program whose stdout may be closed early, for example by `head`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import NoReturn
 
 READER_GONE = 141
-"""The exit code that a shell gives to a program which SIGPIPE has ended."""
+"""The exit status that a shell reports for a program killed by SIGPIPE."""
 
 
 def run(main: Callable[[], int | None]) -> NoReturn:
-    """Run a program and exit with what it returns, without an error when its output was closed."""
+    """Run `main` and exit with its return value. If stdout is closed, exit without a traceback."""
     code: int | None = READER_GONE
     try:
         code = main()
@@ -20,5 +20,5 @@ def run(main: Callable[[], int | None]) -> NoReturn:
     except* BrokenPipeError:
         os.dup2(
             os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno()
-        )  # or the interpreter would complain at its end
+        )  # avoids another error when the interpreter flushes stdout on exit
     sys.exit(code)

@@ -1,4 +1,4 @@
-"""Processes that a demonstration starts, kills, stops and starts again. None outlives it."""
+"""Server processes that a demo can start, pause, kill and restart. They all exit with the demo."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ _LAST_LINES = 15
 
 
 class ServerFailed(RuntimeError):
-    """A server process ended by itself, or is not ready in time. The message has its last lines."""
+    """A server exited unexpectedly or did not become ready in time. The message includes its last output."""
 
 
 class ServerProcess:
-    """One server: its process, and the processes that take its place.
+    """A server process that can be restarted.
 
     Args:
-        name: for people.
-        log: a file for what it says.
+        name: the server's display name.
+        log: the file that receives its output.
 
     Attributes:
-        name: the same.
-        state: up, paused or killed; empty before its first start.
+        name: the server's display name.
+        state: "up", "paused" or "killed". Empty before the first start.
     """
 
     def __init__(self, name: str, log: Path) -> None:
@@ -39,30 +39,30 @@ class ServerProcess:
 
     @property
     def pid(self) -> int:
-        """Of the latest process."""
+        """The ID of the most recently started process."""
         return self._process.pid if self._process is not None else 0
 
     async def launch(self, command: Sequence[str], ready: str) -> None:
-        """Start a process, and wait until it says that it is ready. Raises ServerFailed.
+        """Start the process and wait until it is ready. Raises ServerFailed if it exits or times out.
 
         Args:
-            command: arguments for Python.
-            ready: what it prints then.
+            command: arguments for the Python interpreter.
+            ready: the text that the process prints when it is ready.
         """
         with self._log.open("wb") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(sys.executable, *command),
                 cwd=PROJECT,
-                stdin=PIPE,  # which ends with the demo, however that ends, and the server with it
+                stdin=PIPE,  # the pipe closes when the demo exits, which stops the server
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is for the demo, which ends its servers
+                start_new_session=True,  # only the demo receives Ctrl-C; it then stops its servers
             )
         try:
             async with asyncio.timeout(PATIENCE_S):
                 while ready.encode() not in self._log.read_bytes():
                     self.check()
-                    await asyncio.sleep(0.02)  # a file tells nobody that it has grown
+                    await asyncio.sleep(0.02)  # poll the file for new output
         except TimeoutError:
             raise ServerFailed(
                 f"{self.name} is not ready after {PATIENCE_S:g} s; {self._last_words()}"
@@ -70,16 +70,18 @@ class ServerProcess:
         self.state = "up"
 
     def check(self) -> None:
-        """Raise ServerFailed if it has ended by itself."""
+        """Raise ServerFailed if the process has exited unexpectedly."""
         if self.state != "killed" and self._process is not None and self._process.returncode is not None:
-            raise ServerFailed(f"{self.name} ended with {self._process.returncode}; {self._last_words()}")
+            raise ServerFailed(
+                f"{self.name} exited with status {self._process.returncode}; {self._last_words()}"
+            )
 
     def _last_words(self) -> str:
         lines = self._log.read_text(errors="replace").splitlines()[-_LAST_LINES:]
-        return "\n".join(["it said last:", *lines])
+        return "\n".join(["last output:", *lines])
 
     async def kill(self) -> None:
-        """End its process as a loss of power does: it can do nothing more."""
+        """Kill the process without letting it clean up, as a power failure would."""
         if self._process is not None and self._process.returncode is None:
             self.state = "killed"
             with contextlib.suppress(ProcessLookupError):
@@ -87,18 +89,18 @@ class ServerProcess:
             await self._process.wait()
 
     async def ended(self) -> None:
-        """Wait until it has ended by itself, where that is meant to happen."""
+        """Wait for a process that is expected to exit on its own."""
         assert self._process is not None
         await self._process.wait()
         self.state = "killed"
 
     def pause(self) -> None:
-        """Let its process stand still. Its connections stay."""
+        """Pause the process with SIGSTOP. Its connections stay open."""
         self._send(signal.SIGSTOP)
         self.state = "paused"
 
     def go_on(self) -> None:
-        """Let it go on, as if no time had passed."""
+        """Resume the process with SIGCONT."""
         self._send(signal.SIGCONT)
         self.state = "up"
 

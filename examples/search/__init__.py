@@ -1,5 +1,4 @@
-"""rpcfw on real input: full-text search over the Python standard library's source, in four server processes.
+"""Full-text search over the source of the Python standard library, served by four rpcfw processes.
 
-Read `contract` first, then `server` and `demo`. The search itself (`corpus`, `query`, `index`) knows nothing
-of rpcfw.
+Read `contract` first, then `server` and `demo`. The search engine (`corpus`, `query`, `index`) does not use rpcfw.
 """

@@ -1,6 +1,6 @@
-"""The demo's server processes: started, watched, stopped, killed, started again, and ended whatever happens.
+"""Start, monitor and stop the demo's server processes.
 
-Processes and what they print, nothing of calls. Every process is ended by its own id, never by name.
+Processes are always signalled by process ID, never by name.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ _LINES_KEPT = 15
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SharedOptions:
-    """What all servers of a demo have in common.
+    """Options shared by all servers in the demo.
 
     Attributes:
-        registry: the URL of the registry in which they are.
-        index_file: where they share their index.
-        max_files: how many files are indexed; None for all.
+        registry: URL of the registry that the servers register with.
+        index_file: path of the shared index file.
+        max_files: maximum number of files to index, or None to index all of them.
     """
 
     registry: str
@@ -41,14 +41,14 @@ class SharedOptions:
 
 
 class SearchProcess:
-    """One `examples.search.server`, at whatever port the system gives it each time it is started.
+    """An `examples.search.server` process. Each start uses a new port assigned by the operating system.
 
     Attributes:
-        node: its name.
-        weight: in the registry.
-        address: where it listens, as it says; empty before.
-        indexed: files it has indexed so far,
-        files: of how many; 0 while not yet known.
+        node: the server's name.
+        weight: the server's load balancing weight.
+        address: the address that the server listens on. Empty until the server reports it.
+        indexed: number of files indexed so far.
+        files: total number of files to index, or 0 if not yet known.
     """
 
     def __init__(self, node: str, weight: int, setting: SharedOptions) -> None:
@@ -67,16 +67,16 @@ class SearchProcess:
 
     @property
     def pid(self) -> int:
-        """Of the process started last."""
+        """The ID of the most recently started process."""
         return self._process.pid if self._process is not None else 0
 
     @property
     def running(self) -> bool:
-        """Whether the process is there."""
+        """Whether the process is running."""
         return self._process is not None and self._process.returncode is None
 
     async def start(self) -> None:
-        """Start the process; `served` tells when it takes calls."""
+        """Start the process. Use `served` to wait until it accepts calls."""
         self.address, self.indexed, self.files = "", 0, 0
         self._listening.clear()
         self._last_lines.clear()
@@ -87,7 +87,7 @@ class SearchProcess:
         self._reader = asyncio.create_task(self._read(self._process))
 
     async def served(self) -> None:
-        """Wait until it takes calls and is registered. Raises ServerFailed if it ends before."""
+        """Wait until the server is registered and accepts calls. Raises ServerFailed if it exits first."""
         assert self._reader is not None
         listening = asyncio.create_task(self._listening.wait())
         try:
@@ -97,43 +97,45 @@ class SearchProcess:
         await self.check()
 
     async def check(self) -> None:
-        """Raise ServerFailed if the process has ended."""
+        """Raise ServerFailed if the process has exited."""
         assert self._process is not None
         if self._reader is not None and self._reader.done():
             code = await self._process.wait()
-            said = "".join(f"\n    {line}" for line in self._last_lines) or " nothing"
-            raise ServerFailed(f"server {self.node} (pid {self.pid}) ended with {code}; it said last:{said}")
+            said = "".join(f"\n    {line}" for line in self._last_lines) or " none"
+            raise ServerFailed(
+                f"server {self.node} (pid {self.pid}) exited with status {code}; last output:{said}"
+            )
 
     def look(self) -> tuple[float, float | None, str]:
-        """Files indexed, of how many, and what there is to say."""
+        """Return the number of indexed files, the total and a status text for the progress bar."""
         if self._listening.is_set():
-            return 1, 1, f"registered, at {self.address}"
+            return 1, 1, f"registered at {self.address}"
         if not self.files:
-            return 0, None, "waits for the index" if not self.running else "starts"
+            return 0, None, "waiting for the index" if not self.running else "starting"
         return self.indexed, self.files, f"{self.indexed:,} of {self.files:,} files"
 
     def send(self, number: signal.Signals) -> None:
-        """Send the process a signal, unless it has ended."""
+        """Send a signal to the process if it is still running."""
         if self._process is not None and self.running:
             with contextlib.suppress(ProcessLookupError):
                 self._process.send_signal(number)
 
     def tell(self, behaviour: Behaviour) -> None:
-        """Change how the server answers, unless it has ended."""
+        """Change the server's behaviour if it is still running."""
         if self._process is not None and self._process.stdin is not None and self.running:
             self._process.stdin.write(f"{behaviour.value}\n".encode())
 
     def terminate(self) -> None:
-        """Have it end in good order, also if it is stopped at present."""
+        """Request a graceful shutdown, resuming the process if it is paused."""
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the process immediately."""
         self.send(signal.SIGKILL)
 
     async def gone(self) -> None:
-        """Wait until the process has ended and all its lines have been read."""
+        """Wait until the process has exited and all of its output has been read."""
         if self._process is not None and self._reader is not None:
             await self._process.wait()
             await self._reader
@@ -155,7 +157,7 @@ class SearchProcess:
 
 @contextlib.asynccontextmanager
 async def running(weights: Mapping[str, int], setting: SharedOptions) -> AsyncIterator[list[SearchProcess]]:
-    """A process per name, not yet started; none is left on leaving, however that comes about."""
+    """Yield one unstarted process per name, and stop all of them on exit."""
     servers = [SearchProcess(node, weight, setting) for node, weight in weights.items()]
     try:
         yield servers
@@ -172,7 +174,7 @@ async def running(weights: Mapping[str, int], setting: SharedOptions) -> AsyncIt
 
 
 async def start_all(servers: list[SearchProcess]) -> None:
-    """Start the first, which makes the index, and then the others, which read it; until all take calls."""
+    """Start all servers and wait until they accept calls. The first builds the index, and the others load it."""
     first, *others = servers
     await first.start()
     await first.served()
@@ -183,7 +185,7 @@ async def start_all(servers: list[SearchProcess]) -> None:
 
 @contextlib.asynccontextmanager
 async def command(*arguments: str) -> AsyncIterator[Process]:
-    """A process of the ``rpcfw`` command, whose stdout can be read; it is ended on leaving."""
+    """Run the ``rpcfw`` command with its stdout piped, and stop it on exit."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "rpcfw", *arguments), cwd=PROJECT, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
     )

@@ -1,6 +1,6 @@
-"""The interface of the search service and its messages.
+"""The interface and messages of the search service.
 
-The stubs in `examples.search.stubs` are generated from this file. How documents are found is in
+The stubs in `examples.search.stubs` are generated from this file. The search itself is implemented in
 `examples.search.index`.
 """
 
@@ -15,7 +15,7 @@ import rpcfw
 
 
 class BadQuery(rpcfw.ServiceError):
-    """The query cannot be understood. Arrives at the caller as this very exception."""
+    """The query is invalid. The client raises this same exception type."""
 
     query: str
     problem: str
@@ -23,7 +23,7 @@ class BadQuery(rpcfw.ServiceError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Count:
-    """How much a query matches: files that match it, and places in them where one of its terms stands."""
+    """The number of files that match a query, and the number of times its terms occur in them."""
 
     files: int
     occurrences: int
@@ -31,7 +31,7 @@ class Count:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hit:
-    """One matching line. `line` counts from 1; `score` is that of its file, higher is better."""
+    """A matching line. `line` starts at 1. `score` is the score of the file, and higher is better."""
 
     path: str
     line: int
@@ -41,7 +41,7 @@ class Hit:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Document:
-    """A file to be searched. Its path is its identity: uploading the same path again replaces the file."""
+    """A file to index. Uploading the same path again replaces the file."""
 
     path: str
     text: str
@@ -49,7 +49,7 @@ class Document:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Uploaded:
-    """What one upload added: documents, the bytes of their text in UTF-8, and words that can now be found."""
+    """The number of documents, UTF-8 bytes and words that an upload added."""
 
     documents: int
     size_bytes: int
@@ -57,7 +57,7 @@ class Uploaded:
 
 
 class Action(enum.Enum):
-    """What a refinement does with its term."""
+    """Whether a refinement adds or removes its term."""
 
     ADD = "add"
     REMOVE = "remove"
@@ -65,7 +65,7 @@ class Action(enum.Enum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refinement:
-    """One step of an interactive search: a word or ``"exact phrase"`` joins the query or leaves it."""
+    """A step in an interactive search that adds or removes a word or an ``"exact phrase"``."""
 
     term: str
     action: Action = Action.ADD
@@ -81,7 +81,7 @@ class RankedFile:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refined:
-    """Where an interactive search stands after a step: the whole query, what it matches, the best files."""
+    """The state of an interactive search after a step: the full query, the match count and the best files."""
 
     query: str
     count: Count
@@ -90,7 +90,7 @@ class Refined:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Status:
-    """Which server answered, and how much it holds."""
+    """The identity of a server and the size of its index."""
 
     node: str
     pid: int
@@ -104,34 +104,33 @@ class Status:
 class Search(Protocol):
     """Full-text search over source code.
 
-    A query is one or more terms, all of which a file must contain. A term is a word, which matches a whole
-    identifier or any part of one (``chunk`` matches ``read_chunk`` and ``ChunkReader``), or an
-    ``"exact phrase"`` of words that follow each other, whatever punctuation stands between them. Case does
-    not matter.
+    A query consists of one or more terms, and a file must contain all of them. A term is either a word or an ``"exact
+    phrase"``. A word matches a whole identifier or a part of one (``chunk`` matches ``read_chunk`` and
+    ``ChunkReader``). A phrase matches consecutive words, ignoring punctuation. Matching is case-insensitive.
     """
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[BadQuery])
     async def count(self, query: str) -> Count:
-        """Say how many files match, and how often the query's terms occur in them."""
+        """Count the matching files and the occurrences of the query's terms in them."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[BadQuery])
     def find(self, query: str, limit: int = 100) -> AsyncIterator[Hit]:
-        """Stream the matching lines as they are found, best file first, at most `limit` of them."""
+        """Stream up to `limit` matching lines as they are found, starting with the best file."""
         ...
 
     async def upload(self, documents: AsyncIterator[Document]) -> Uploaded:
-        """Add documents to the index of the one server that takes the call; each is searchable on arrival."""
+        """Add documents to the index of the server that handles the call. Each is searchable immediately."""
         ...
 
     @rpcfw.method(raises=[BadQuery])
     def refine(self, steps: AsyncIterator[Refinement]) -> AsyncIterator[Refined]:
-        """Search interactively: each step changes the query and is answered with where the search stands."""
+        """Search interactively. Each step changes the query and receives the updated results."""
         ...
 
     @rpcfw.idempotent
     async def status(self) -> Status:
-        """Tell which server this is and how much it holds."""
+        """Return the server's identity and the size of its index."""
         ...

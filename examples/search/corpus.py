@@ -1,7 +1,6 @@
-"""The text to be searched: the Python files of the running interpreter's standard library.
+"""Find and read the Python files of the running interpreter's standard library.
 
-Where they are and how to read them; nothing here knows of an index. Installed packages and caches are left
-out, the standard library's own tests are in.
+Installed packages and caches are excluded. The standard library's own tests are included.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ _NOT_STDLIB = frozenset({"site-packages", "dist-packages", "__pycache__"})
 
 
 def stdlib_root() -> Path:
-    """The folder of the standard library; in a virtual environment, that of the interpreter behind it."""
+    """Return the standard library directory. In a virtual environment, this belongs to the base interpreter."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def python_files(root: Path) -> list[Path]:
-    """Every Python source file under `root`, in the same order on every machine."""
+    """Return all Python source files under `root`, sorted by path."""
     if not root.is_dir():
         raise NotADirectoryError(f"no Python files to index: {str(root)!r} is not a folder")
     return sorted(_walk(root))
@@ -37,10 +36,10 @@ def _walk(root: Path) -> Iterator[Path]:
 
 
 def read_source(path: Path) -> str:
-    """The text of one file, in the encoding it declares.
+    """Read a source file in the encoding that it declares.
 
-    The standard library's tests hold a few files that are wrong on purpose; those are read as Latin-1, which
-    has a character for every byte.
+    Some test files in the standard library are deliberately invalid. These are read as Latin-1, which can decode any
+    byte.
     """
     try:
         with tokenize.open(path) as file:

@@ -1,9 +1,9 @@
-"""The demo: four search servers, found through a registry, under all that happens to servers, and nobody's call lost.
+"""Run four search servers behind a registry and disrupt them without losing a call.
 
     python -m examples.search.demo [--registry URL] [--seconds 4] [--callers 8] [--files N]
 
-Wiring only: the registry is `discovery`'s, the processes `cluster`'s, the calls `traffic`'s, what happens `course`'s,
-the live table `screen`'s, the tables `report`'s.
+This module connects the other parts: `discovery` selects the registry, `cluster` runs the processes, `traffic` sends
+the calls, `course` runs the scenario, `screen` draws the live table and `report` prints the results.
 """
 
 from __future__ import annotations
@@ -42,23 +42,23 @@ from rpcfw.breaker import ConsecutiveFailures, Recovery
 from rpcfw.middleware import Retry
 
 WEIGHTS = {"a": 300, "b": 100, "c": 100, "d": 100}
-"""Names of the servers, and their weights in the registry."""
+"""The names and load balancing weights of the servers."""
 HEARTBEAT_S = 1.0
 MAX_MISSED_HEARTBEATS = 2
 OPEN_S = 2.0
-"""How long a breaker refuses calls; heartbeats and breakers are quicker than usual, so that the demo is short."""
+"""How long a circuit breaker stays open. Heartbeats and breakers use short intervals to keep the demo brief."""
 FOUND_WITHIN_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """The command line.
+    """The demo's command-line options.
 
     Attributes:
-        registry: where servers and client meet; None to find out what this machine can do.
-        seconds: how long each balancer has its turn.
-        callers: how many ask at a time.
-        max_files: how much is indexed; None for everything.
+        registry: URL of the registry, or None to select one automatically.
+        seconds: how long to run each balancer.
+        callers: number of concurrent callers.
+        max_files: maximum number of files to index, or None to index all of them.
     """
 
     registry: str | None
@@ -68,10 +68,10 @@ class DemoOptions:
 
 
 async def demonstrate(options: DemoOptions, console: Console) -> FoundRegistry | None:
-    """Run the whole demo and print its tables. The registry that it found; None when a call failed."""
+    """Run the demo and print its results. Return the registry that was used, or None if a call failed."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-demo-") as folder:
         async with meeting_place(options.registry) as found:
-            report.print_part(console, "[1/4]", f"a registry to meet in: {found.url}")
+            report.print_part(console, "[1/4]", f"Service registry: {found.url}")
             console.print(f"  {found.why}", markup=False, soft_wrap=True)
             setting = SharedOptions(found.url, Path(folder, "index"), options.max_files)
             async with running(WEIGHTS, setting) as servers:
@@ -81,19 +81,19 @@ async def demonstrate(options: DemoOptions, console: Console) -> FoundRegistry |
 
 
 async def start(servers: list[SearchProcess], console: Console) -> None:
-    """Wait until every server has the standard library's index, takes calls and is registered."""
+    """Start the servers and wait until each has loaded the index and registered."""
     report.print_part(
         console,
         "[2/4]",
-        f"{len(servers)} servers, a process each, at ports that the system gives them; the first indexes the source "
-        "of Python's standard library, the others read its index",
+        f"Starting {len(servers)} server processes on free ports. The first indexes the source "
+        "of Python's standard library, and the others load its index.",
     )
     async with bars(console, {f"server {server.node}": server.look for server in servers}):
         await start_all(servers)
 
 
 async def ask(options: DemoOptions, url: str, servers: list[SearchProcess], console: Console) -> bool:
-    """Ask, and have happen what does, and print what came of it. True when no call failed."""
+    """Run the scenario under load and print the results. Return True if no call failed."""
     attempts, switch, timeline = Attempts(), SwitchableBalancer(), Timeline()
     fleet = Fleet(servers, timeline)
     async with rpcfw.connect(
@@ -109,11 +109,11 @@ async def ask(options: DemoOptions, url: str, servers: list[SearchProcess], cons
         report.print_part(
             console,
             "[3/4]",
-            f"{options.callers} callers ask {len(questions)} questions of all four kinds, over and over; their client "
-            "knows no address, only the registry",
+            f"{options.callers} callers repeat {len(questions)} unary and streaming requests. The client "
+            "discovers the servers through the registry.",
         )
         console.print(
-            f"  watch them from another shell: {rpcfw_command()} services --watch --registry {shlex.quote(url)}",
+            f"  to watch from another shell: {rpcfw_command()} services --watch --registry {shlex.quote(url)}",
             markup=False,
             soft_wrap=True,
         )
@@ -125,7 +125,7 @@ async def ask(options: DemoOptions, url: str, servers: list[SearchProcess], cons
             await course.run()
     for server in servers:
         await server.check()
-    report.print_part(console, "[4/4]", "what came of it")
+    report.print_part(console, "[4/4]", "Results")
     report.print_timeline(console, timeline.entries)
     report.print_shares(console, course.turns, servers)
     report.print_calls(console, traffic, attempts.by_method)
@@ -134,19 +134,19 @@ async def ask(options: DemoOptions, url: str, servers: list[SearchProcess], cons
 
 
 def cluster_options(fleet: Fleet) -> rpcfw.ClusterOptions:
-    """How the client watches its servers: more quickly than usual, and whatever it notices is told the fleet."""
+    """Return cluster options that detect failures quickly and report all events to `fleet`."""
     recovery = Recovery(open_s=OPEN_S, max_open_s=OPEN_S)
     return rpcfw.ClusterOptions(
         heartbeat_s=HEARTBEAT_S,
         max_missed_heartbeats=MAX_MISSED_HEARTBEATS,
         breaker=lambda: ConsecutiveFailures(recovery=recovery),
-        outlier=None,  # breakers and ejection do much the same; here the breakers are to be seen
+        outlier=None,  # outlier ejection would hide the effect of the circuit breakers
         on_event=fleet.heard,
     )
 
 
 async def find_all(client: rpcfw.Client, fleet: Fleet, servers: Sequence[SearchProcess]) -> None:
-    """Wait until the client has found all servers. Raises PartFailed when it does not."""
+    """Wait until the client has discovered all servers. Raises PartFailed on timeout."""
     found = [fleet.expect(rpcfw.EventKind.UP, server.node) for server in servers]
     client.watch(Search)
     try:
@@ -156,11 +156,11 @@ async def find_all(client: rpcfw.Client, fleet: Fleet, servers: Sequence[SearchP
         missing = ", ".join(
             server.node for server, up in zip(servers, found, strict=True) if up.cancelled() or not up.done()
         )
-        raise PartFailed(f"not found through the registry within {FOUND_WITHIN_S:g} s: {missing}") from None
+        raise PartFailed(f"servers not discovered within {FOUND_WITHIN_S:g} s: {missing}") from None
 
 
 def commands_to_try(registry: str) -> list[tuple[str, list[str]]]:
-    """Command lines that work from here, those of a shell together, under what they are."""
+    """Return commands for the user to try, as one (heading, commands) pair per shell."""
     command, where = rpcfw_command(), shlex.quote(registry)
     serve = f"run examples.search.server:make --register {where} --listen tcp://127.0.0.1:0"
     calls = (
@@ -170,17 +170,17 @@ def commands_to_try(registry: str) -> list[tuple[str, list[str]]]:
         f"describe search.Search --endpoint {where}",
     )
     shells = [
-        ("a server, and more of them in further shells; each indexes for some seconds", [serve]),
-        ("and the rest from another shell", list(calls)),
+        ("start one or more servers, each in its own shell (indexing takes a few seconds)", [serve]),
+        ("call them from another shell", list(calls)),
     ]
     if registry.startswith(OWN):
         listen = f"registry --listen tcp://{registry.removeprefix(OWN)}"
-        shells.insert(0, ("a registry, in a shell of its own", [listen]))
+        shells.insert(0, ("start a registry in its own shell", [listen]))
     return [(what, [f"{command} {line}" for line in lines]) for what, lines in shells]
 
 
 def rpcfw_command() -> str:
-    """How to run ``rpcfw`` from here."""
+    """Return the command that runs ``rpcfw`` from the current directory."""
     beside = Path(sys.executable).parent / "rpcfw"
     if not beside.exists():
         return f"{sys.executable} -m rpcfw"
@@ -190,14 +190,14 @@ def rpcfw_command() -> str:
 
 
 def registry_to_try(found: FoundRegistry) -> str:
-    """Where one goes on after the demo, whose own registry and group of names have ended with it."""
+    """Return a registry URL that is usable after the demo's own registry or mDNS group is gone."""
     if found.url.startswith(OWN):
         return f"{OWN}127.0.0.1:7400"
     return "zeroconf://" if found.url.startswith("zeroconf://127.0.0.1?") else found.url
 
 
 async def main_task(options: DemoOptions, console: Console) -> FoundRegistry | None:
-    """The demo as a task that SIGTERM and a closed terminal end as Ctrl-C does: with its servers."""
+    """Run the demo. SIGTERM and SIGHUP stop it and its servers in the same way as Ctrl-C."""
     this = asyncio.current_task()
     assert this is not None
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -206,15 +206,15 @@ async def main_task(options: DemoOptions, console: Console) -> FoundRegistry | N
 
 
 def main() -> int:
-    """Read the command line, run the demo; 0 when no call failed."""
+    """Parse the command line and run the demo. Return 0 if no call failed."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.search.demo",
-        description="The search demo: four servers that are found through a registry, stopped, restarted and killed.",
+        description="Run four search servers behind a registry, then pause, restart and kill them under load.",
     )
     parser.add_argument(
         "--registry",
         metavar="URL",
-        help=f"where to meet; {OWN} starts one of rpcfw's own (default: zeroconf:// on loopback, or {OWN} where "
+        help=f"registry URL; {OWN} starts the built-in registry (default: zeroconf:// on loopback, or {OWN} if "
         "multicast does not work)",
     )
     parser.add_argument(
@@ -222,17 +222,21 @@ def main() -> int:
         type=float,
         default=4.0,
         metavar="S",
-        help="how long each balancer has its turn (default: %(default)s)",
+        help="how long to run each balancer (default: %(default)s)",
     )
     parser.add_argument(
-        "--callers", type=int, default=8, metavar="N", help="how many ask at a time (default: %(default)s)"
+        "--callers",
+        type=int,
+        default=8,
+        metavar="N",
+        help="number of concurrent callers (default: %(default)s)",
     )
     parser.add_argument(
-        "--files", type=int, metavar="N", help="index the first N files only, for a quick look"
+        "--files", type=int, metavar="N", help="index only the first N files, for a faster start"
     )
     given = parser.parse_args()
     if min(given.seconds, given.callers, given.files or 1) <= 0:
-        parser.error("--seconds, --callers and --files must be more than 0")
+        parser.error("--seconds, --callers and --files must be greater than 0")
     console, code = Console(highlight=False), 0
     options = DemoOptions(given.registry, given.seconds, given.callers, given.files)
     try:
@@ -248,7 +252,7 @@ def main() -> int:
         print(*_leaves(failed), sep="\n", file=sys.stderr)
         code = 1
     if code > 1:
-        print("interrupted; the servers have been ended too", file=sys.stderr)
+        print("interrupted; all servers have been stopped", file=sys.stderr)
     return code
 
 

@@ -1,7 +1,4 @@
-"""How the demo's servers and its client find each other: multicast DNS where it works, else a registry of rpcfw's own.
-
-Whether it works is tried out, not guessed. Nothing here knows of the search.
-"""
+"""Select the demo's registry: multicast DNS if a test registration succeeds, otherwise the built-in registry."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ from examples.processes import ServerFailed
 from examples.search.cluster import command
 
 OWN = "rpcfw://"
-"""Asks for a registry of rpcfw's own that the demo starts itself."""
+"""The URL that makes the demo start the built-in registry."""
 PROBE_S = 3.0
 _START_S = 20.0
 _URL = re.compile(rb".*(?:rpcfw|tcp)://(\S+:\d+)").match
@@ -25,7 +22,7 @@ _URL = re.compile(rb".*(?:rpcfw|tcp)://(\S+:\d+)").match
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FoundRegistry:
-    """A registry to meet in: its URL, and a sentence that says why this one."""
+    """The URL of the selected registry and the reason for selecting it."""
 
     url: str
     why: str
@@ -33,59 +30,59 @@ class FoundRegistry:
 
 @contextlib.asynccontextmanager
 async def meeting_place(wanted: str | None = None) -> AsyncIterator[FoundRegistry]:
-    """The registry that is wanted, or the one that this machine can have.
+    """Yield the requested registry, or select one that works on this machine.
 
     Args:
-        wanted: the URL of a registry; `OWN` to have one started; None for multicast DNS on loopback if that works.
+        wanted: a registry URL, `OWN` to start the built-in registry, or None to try multicast DNS on loopback first.
 
     Raises:
-        ServerFailed: the registry that is to be started does not start.
+        ServerFailed: the built-in registry did not start.
     """
     if wanted is not None and wanted != OWN:
-        yield FoundRegistry(wanted, "as --registry says")
+        yield FoundRegistry(wanted, "selected with --registry")
         return
-    why = "as --registry says"
+    why = "selected with --registry"
     if wanted is None:
         url = f"zeroconf://127.0.0.1?group=demo-{os.getpid()}"
         problem = await problem_of(url)
         if not problem:
             yield FoundRegistry(
-                url, "multicast DNS works on this machine's loopback: nothing has to be started"
+                url, "multicast DNS works on the loopback interface, so no registry server is needed"
             )
             return
-        why = f"multicast DNS does not work on this machine's loopback ({problem})"
+        why = f"multicast DNS does not work on the loopback interface ({problem})"
     async with own_registry() as url:
-        yield FoundRegistry(url, f"{why}: rpcfw's own registry, a process of the demo")
+        yield FoundRegistry(url, f"{why}; started the built-in registry")
 
 
 async def problem_of(url: str) -> str:
-    """What is wrong with a registry; empty if a server that registers there is found by a client."""
+    """Test a registry by registering a service and discovering it. Return the error text, or "" on success."""
     try:
-        teller, hearer = rpcfw.open_registry(url), rpcfw.open_registry(url)
+        publisher, watcher = rpcfw.open_registry(url), rpcfw.open_registry(url)
     except ImportError as error:
         return str(error)
     offer = rpcfw.Registration("search.Probe", rpcfw.Endpoint.parse("tcp://127.0.0.1:9"))
     try:
         async with (
             asyncio.timeout(PROBE_S),
-            teller.register(offer),
-            contextlib.aclosing(hearer.watch(offer.service)) as snapshots,
+            publisher.register(offer),
+            contextlib.aclosing(watcher.watch(offer.service)) as snapshots,
         ):
             async for snapshot in snapshots:
                 if snapshot:
                     return ""
-        return "its watch ended"
+        return "the watch ended unexpectedly"
     except (TimeoutError, rpcfw.RpcError) as error:
-        told = error.message if isinstance(error, rpcfw.RpcError) else f"nothing was heard in {PROBE_S:g} s"
-        return teller.problem or hearer.problem or told
+        reason = error.message if isinstance(error, rpcfw.RpcError) else f"no response within {PROBE_S:g} s"
+        return publisher.problem or watcher.problem or reason
     finally:
-        await teller.close()
-        await hearer.close()
+        await publisher.close()
+        await watcher.close()
 
 
 @contextlib.asynccontextmanager
 async def own_registry() -> AsyncIterator[str]:
-    """A process of ``rpcfw registry`` on loopback, and its URL. Raises ServerFailed if it does not start."""
+    """Run ``rpcfw registry`` on loopback and yield its URL. Raises ServerFailed if it does not start."""
     async with command("registry", "--listen", "tcp://127.0.0.1:0") as process:
         assert process.stdout is not None
         try:
@@ -95,7 +92,7 @@ async def own_registry() -> AsyncIterator[str]:
             url = ""
         if not url:
             raise ServerFailed(
-                "rpcfw registry did not start; try it: rpcfw registry --listen tcp://127.0.0.1:0"
+                "the registry did not start; to see why, run: rpcfw registry --listen tcp://127.0.0.1:0"
             )
         yield url
 

@@ -1,6 +1,6 @@
-"""The servers as the client sees them: a row each for the live table, and events that can be waited for.
+"""The client's view of the servers: rows for the live table, and cluster events that can be awaited.
 
-All of it comes from the client: its nodes, and the events that it tells. Of the processes it takes names and ids.
+Only the server names and process IDs come from the processes. Everything else comes from the client.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from rpcfw.balancer import Node
 from rpcfw.breaker import Breaker
 
 _PASSED_OVER = (rpcfw.EventKind.ADDED, rpcfw.EventKind.RESTARTED)
-"""Events that say no more here than the one that follows: a server that is started again has another port."""
+"""Events that are not shown. A restarted server has a new port, so the event that follows covers them."""
 
 
 @runtime_checkable
 class Guarded(Node, Protocol):
-    """A node of a client of several servers: what balancers see of it, and what guards it."""
+    """A cluster node together with its ejection state and circuit breaker."""
 
     ejected: bool
     breaker: Breaker | None
@@ -31,7 +31,7 @@ class Guarded(Node, Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerRow:
-    """One server now. What its heartbeats say is None while none has come."""
+    """A snapshot of one server. `running` and `lag_ms` are None until the first heartbeat arrives."""
 
     name: str
     pid: int
@@ -47,7 +47,7 @@ class ServerRow:
 
 
 class Fleet:
-    """What a client knows of the demo's servers. Give the client `heard` as its listener, then call `watch`."""
+    """Tracks the servers as a client sees them. Pass `heard` as the client's `on_event`, then call `watch`."""
 
     def __init__(self, servers: Sequence[SearchProcess], timeline: Timeline) -> None:
         self._servers = servers
@@ -57,11 +57,11 @@ class Fleet:
         self._expected: list[tuple[rpcfw.EventKind, str, str, asyncio.Future[float]]] = []
 
     def watch(self, client: rpcfw.Client) -> None:
-        """These are the client's nodes."""
+        """Set the client whose nodes are tracked."""
         self._client = client
 
     def heard(self, event: rpcfw.ClusterEvent) -> None:
-        """The client's listener of events."""
+        """Record a cluster event and resolve the futures that are waiting for it."""
         for node in self._nodes():
             self._names[node.endpoint.address] = node.labels.get("node", "?")
         name = self._names.get(event.endpoint, "")
@@ -77,17 +77,17 @@ class Fleet:
         self._timeline.notice(f"{about}: {event.kind.value}{': ' if event.reason else ''}{event.reason}")
 
     def expect(self, kind: rpcfw.EventKind, name: str, text: str = "") -> asyncio.Future[float]:
-        """When an event of this kind, about this server, with this text in its reason, comes from now on."""
+        """Return a future for the time of the next `kind` event for server `name` whose reason contains `text`."""
         future: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._expected.append((kind, name, text, future))
         return future
 
     def in_flight(self, name: str) -> int:
-        """Calls in progress at a server."""
+        """Return the number of calls in progress on a server."""
         return sum(node.in_flight for node in self._nodes() if node.labels.get("node") == name)
 
     def rows(self, traffic: Traffic) -> list[ServerRow]:
-        """All servers now, in the order of their names."""
+        """Return a snapshot of all servers, ordered by name."""
         now, recent = asyncio.get_running_loop().time(), traffic.last_second()
         nodes = {server.node: self._node_of(server) for server in self._servers}
         return [
@@ -100,7 +100,7 @@ class Fleet:
     ) -> ServerRow:
         share = calls / total if total else 0.0
         if node is None:
-            state = "starts" if server.running else "gone"
+            state = "starting" if server.running else "gone"
             return ServerRow(
                 server.node, server.pid, server.address, state, "-", 0, calls, share, 0.0, None, None
             )
@@ -126,7 +126,7 @@ class Fleet:
         return "ejected" if node.ejected else "up"
 
     def _node_of(self, server: SearchProcess) -> Guarded | None:
-        """Of all addresses that a server has had lately the one that works, else the last."""
+        """Return the server's available node, or its most recent node if none is available."""
         known = [node for node in self._nodes() if node.labels.get("node") == server.node]
         known.sort(key=lambda node: node.available)
         return known[-1] if known else None

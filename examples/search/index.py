@@ -1,10 +1,10 @@
-"""An inverted index over source text: which files contain a query's terms, how well, and on which lines.
+"""An in-memory inverted index that finds and ranks the files and lines matching a query.
 
-Pure data structure: no files, no network, no threads (use it from one thread at a time). All words of all
-documents are numbered in one sequence; a posting list is the ascending array of the numbers at which a
-spelling stands, and a document or a line is a range of numbers. Source: Clarke, Cormack and Burkowski, "An
-algebra for structured text search" (1995); for the ranking, BM25, Robertson and Zaragoza, "The probabilistic
-relevance framework" (2009).
+The index performs no I/O and is not thread-safe. The words of all documents are numbered in one sequence. A posting
+list is the sorted array of the positions of one spelling, and a document or line is a range of positions.
+
+Sources: Clarke, Cormack and Burkowski, "An algebra for structured text search" (1995). For BM25 ranking, Robertson and
+Zaragoza, "The probabilistic relevance framework" (2009).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _NOWHERE: array[int] = array("I")
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class IndexedDocument:
-    """A document as the index holds it. Its line n begins with word number `line_starts[n - 1]`."""
+    """A document in the index. Line n starts at word position `line_starts[n - 1]`."""
 
     path: str
     text: str
@@ -39,7 +39,7 @@ class IndexedDocument:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MatchingLine:
-    """A line of a matching document, without the blanks around it, cut at 200 characters. Counts from 1."""
+    """A matching line, stripped of whitespace and truncated to 200 characters. Line numbers start at 1."""
 
     number: int
     text: str
@@ -59,7 +59,7 @@ class Match:
         return sum(map(len, self.positions))
 
     def lines(self) -> Iterator[MatchingLine]:
-        """The lines on which an occurrence begins, from first to last."""
+        """Yield the lines on which a match starts, in order."""
         starts = self.document.line_starts
         numbers = sorted({bisect_right(starts, position) for found in self.positions for position in found})
         text = self.document.text.split("\n")
@@ -68,7 +68,7 @@ class Match:
 
 
 class _Dump(msgspec.Struct, array_like=True):
-    """An index as bytes. A document is its path, text, bytes, words and line starts; None where one was replaced."""
+    """The serialized index. A document is (path, text, size, words, line starts), or None if it was replaced."""
 
     postings: dict[str, bytes]
     documents: list[tuple[str, str, int, int, bytes] | None]
@@ -76,9 +76,9 @@ class _Dump(msgspec.Struct, array_like=True):
 
 
 class Index:
-    """Documents that can be searched as soon as they are added.
+    """A searchable collection of documents.
 
-    A replaced document leaves its word numbers behind, unseen, until the index goes; numbers end at 2**32.
+    The word positions of a replaced document are never reclaimed. An index holds at most 2**32 positions.
     """
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Index:
 
     @property
     def size_bytes(self) -> int:
-        """The bytes of all texts in UTF-8."""
+        """The total size of all documents in UTF-8 bytes."""
         return self._size_bytes
 
     @property
@@ -103,7 +103,7 @@ class Index:
         return self._words
 
     def add(self, path: str, text: str) -> IndexedDocument:
-        """Index a document; one of the same path is replaced. Takes about 70 ms per million characters."""
+        """Index a document, replacing any with the same path. Takes about 70 ms per million characters."""
         self._forget(path)
         start = number = self._starts[-1]
         line_starts = array("I")
@@ -121,13 +121,13 @@ class Index:
         document = IndexedDocument(path, text, size_bytes, number - start, line_starts)
         self._place_by_path[path] = len(self._documents)
         self._documents.append(document)
-        self._starts.append(number + 1)  # a number that no word has, so that no phrase runs on past the end
+        self._starts.append(number + 1)  # leave a gap so that no phrase spans two documents
         self._words += document.words
         self._size_bytes += size_bytes
         return document
 
     def dump(self) -> bytes:
-        """All that is indexed, for `load` on the same machine: numbers stand there as its processor has them."""
+        """Serialize the index for `load`. The result uses native byte order, so load it on the same machine."""
         documents = [
             None
             if document is None
@@ -145,7 +145,10 @@ class Index:
 
     @classmethod
     def load(cls, data: bytes) -> Self:
-        """The index that `dump` gave, in a twentieth of the time. Raises msgspec.DecodeError for anything else."""
+        """Load an index from `dump`, about 20 times faster than building it.
+
+        Raises msgspec.DecodeError if the data is invalid.
+        """
         dump = msgspec.msgpack.decode(data, type=_Dump)
         index = cls()
         index._postings = {spelling: _numbers(raw) for spelling, raw in dump.postings.items()}
@@ -162,7 +165,7 @@ class Index:
         return index
 
     def search(self, query: Query) -> list[Match]:
-        """Every document that contains all terms of the query, best first, those of equal score by path."""
+        """Return the documents that contain all terms of the query, ordered by score and then by path."""
         per_term = [self._documents_with(self._positions(term)) for term in query.terms]
         rarities = [self._rarity(len(documents)) for documents in per_term]
         average_words = max(1.0, self._words / max(1, self.documents))
@@ -189,11 +192,11 @@ class Index:
             self._size_bytes -= old.size_bytes
 
     def _rarity(self, documents: int) -> float:
-        # The 1 is Lucene's: without it a word that most documents have would count against them.
+        # Add 1, as Lucene does, so that very common words do not get a negative score.
         return math.log(1 + (self.documents - documents + 0.5) / (documents + 0.5))
 
     def _positions(self, term: Term) -> array[int]:
-        """Where the term begins: near its rarest word, wherever the other words stand where they should."""
+        """Return the start positions of a term. Phrases are matched starting from their rarest word."""
         lists = [self._postings.get(word, _NOWHERE) for word in term]
         if len(lists) == 1:
             return lists[0]
@@ -204,7 +207,7 @@ class Index:
         return array("I", begins)
 
     def _documents_with(self, positions: array[int]) -> dict[IndexedDocument, array[int]]:
-        """The ascending positions, shared out to the documents in which they lie."""
+        """Group sorted positions by document."""
         shares = {}
         low = 0
         while low < len(positions):

@@ -1,4 +1,4 @@
-"""Bars that move while the demo works, on a terminal; elsewhere nothing, and nothing of what makes a terminal move."""
+"""Progress bars for the demo. Nothing is written unless the output is a terminal."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
 Look = Callable[[], tuple[float, float | None, str]]
-"""How far something is: what is done, of how much (None while unknown), and a note to stand beside the bar."""
+"""A function that returns the amount completed, the total (None if unknown) and a status text."""
 
 _REDRAW_S = 0.1
 
 
 @contextlib.asynccontextmanager
 async def bars(console: Console, looks: Mapping[str, Look]) -> AsyncIterator[None]:
-    """A bar for each look, kept true until leaving; the bars then stay as they are."""
+    """Show one progress bar per entry in `looks`. The bars remain on screen after the block exits."""
     if not console.is_terminal or console.is_dumb_terminal:
         yield
         return

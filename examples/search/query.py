@@ -1,7 +1,6 @@
-"""What is asked for: a query is a set of terms, a term one or more words in a row.
+"""Query parsing and tokenization. A query is a set of terms, and a term is one or more consecutive words.
 
-The one place that says what a word is and under which spellings it can be found, so that the index and the
-queries agree. Nothing here holds or reads documents.
+The index and the queries share the definitions of words and spellings in this module.
 """
 
 from __future__ import annotations
@@ -12,10 +11,10 @@ from collections.abc import Callable
 from functools import lru_cache
 
 Term = tuple[str, ...]
-"""Lower-case words that follow each other; most terms have one."""
+"""A sequence of consecutive lowercase words. Most terms have only one word."""
 
 words_of: Callable[[str], list[str]] = re.compile(r"\w+").findall
-"""The words of a line, as they are written: identifiers, keywords, numbers."""
+"""Split a line into identifiers, keywords and numbers, preserving case."""
 
 _parts_of: Callable[[str], list[str]] = re.compile(
     r"[A-Z]+(?=[A-Z][a-z])"  # the HTTP of HTTPServer
@@ -27,12 +26,12 @@ _pieces_of = re.compile(r'"([^"]*)"|([^\s"]+)').finditer
 
 @lru_cache(maxsize=1 << 16)
 def spellings(word: str) -> tuple[str, ...]:
-    """What a word can be found under, in lower case: itself, and each part of its snake_case or CamelCase."""
+    """Return the lowercase index keys of a word: the word itself and its snake_case or CamelCase parts."""
     return tuple(dict.fromkeys((word.lower(), *(part.lower() for part in _parts_of(word)))))
 
 
 class QueryError(ValueError):
-    """The query cannot be understood; the message names the piece and how to fix it."""
+    """The query is invalid. The message describes the problem and how to fix it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,24 +42,24 @@ class Query:
 
     @classmethod
     def parse(cls, text: str) -> Query:
-        """Read ``word "exact phrase" module.name``: pieces apart by spaces, each piece one term.
+        """Parse space-separated terms, such as ``word "exact phrase" module.name``.
 
         Raises:
-            QueryError: a quote is left open, a piece has no word in it, or there is no piece at all.
+            QueryError: a quote is not closed, a term contains no word, or the query is empty.
         """
         if text.count('"') % 2:
-            raise QueryError(f"the query {text!r} opens a quote that it does not close; add a closing quote")
+            raise QueryError(f"the query {text!r} has an unclosed quote; add a closing quote")
         pieces = [match[0] for match in _pieces_of(text)]
         if not pieces:
-            raise QueryError(f"the query {text!r} is empty; give at least one word")
+            raise QueryError(f"the query {text!r} is empty; provide at least one word")
         return cls(tuple(dict.fromkeys(_parse_term(piece, text) for piece in pieces)))
 
     def adding(self, other: Query) -> Query:
-        """This query, narrowed by the terms of the other."""
+        """Return a copy of this query with the terms of `other` added."""
         return Query(tuple(dict.fromkeys(self.terms + other.terms)))
 
     def removing(self, other: Query) -> Query:
-        """This query, widened by leaving out the terms of the other, as far as it has them."""
+        """Return a copy of this query without the terms of `other`."""
         return Query(tuple(term for term in self.terms if term not in other.terms))
 
     def __str__(self) -> str:
@@ -71,7 +70,7 @@ def _parse_term(piece: str, text: str) -> Term:
     term = tuple(word.lower() for word in words_of(piece))
     if not term:
         raise QueryError(
-            f"the query {text!r} has a piece without a word: {piece}; "
-            "leave it out, since only letters, digits and underscores are indexed"
+            f"the query {text!r} has a term that contains no word: {piece}; "
+            "remove it, because only letters, digits and underscores are indexed"
         )
     return term

@@ -1,6 +1,6 @@
-"""What the demo prints before and after: a line for each step, and tables of the calls, the balancers and the time.
+"""Print the demo's step headings and result tables.
 
-Only layout: the numbers are those of `traffic` and `course`, the words of the timeline those of `course`.
+This module only formats output. The data comes from `traffic` and `course`.
 """
 
 from __future__ import annotations
@@ -22,31 +22,42 @@ from examples.search.traffic import Traffic, Turn, percentile
 
 _STREAMS = {
     rpcfw.CallKind.UNARY: "none",
-    rpcfw.CallKind.SERVER_STREAM: "back",
-    rpcfw.CallKind.CLIENT_STREAM: "out",
+    rpcfw.CallKind.SERVER_STREAM: "server",
+    rpcfw.CallKind.CLIENT_STREAM: "client",
     rpcfw.CallKind.BIDIRECTIONAL: "both",
 }
-_NUMBERS = ("calls", "p50\nms", "p99\nms", "MB\nout", "MB\nback", "again:\nrpcfw", "again:\ncaller", "failed")
+_NUMBERS = (
+    "calls",
+    "p50\nms",
+    "p99\nms",
+    "MB\nsent",
+    "MB\nrecv",
+    "rpcfw\nretries",
+    "caller\nretries",
+    "failed",
+)
 _AGAIN = (
-    "again: made once more, by rpcfw where the contract says that this is safe, by\n"
-    "the caller where only it knows: streams that broke, uploads of the same files"
+    "rpcfw retries calls that the contract declares idempotent. The caller retries\n"
+    "interrupted streams and uploads, which only the application knows to be safe."
 )
 _PROBLEMS_SHOWN = 10
 
 
 def print_part(console: Console, part: str, text: str) -> None:
-    """A line that says what begins now."""
+    """Print the heading of a step."""
     console.print(Text.assemble("\n", (part, "bold"), " ", text))
 
 
 def print_holding(console: Console, status: Status) -> None:
-    """What each server has indexed."""
+    """Print the size of each server's index."""
     size_mb = status.size_bytes / 1e6
-    console.print(f"  each holds {status.documents:,} files, {size_mb:.1f} MB, {status.words:,} words")
+    console.print(
+        f"  each server has indexed {status.documents:,} files, {size_mb:.1f} MB, {status.words:,} words"
+    )
 
 
 def print_calls(console: Console, traffic: Traffic, attempts: Counter[str]) -> None:
-    """A row per method: calls, latency, bytes of messages, and all that did not go smoothly."""
+    """Print the calls, latency, message bytes, retries and failures of each method."""
     table = _table("method", "streams", numbers=_NUMBERS)
     for name, statistics in traffic.by_method.items():
         table.add_row(
@@ -68,7 +79,7 @@ def print_calls(console: Console, traffic: Traffic, attempts: Counter[str]) -> N
 def print_shares(
     console: Console, turns: Sequence[tuple[Plan, Turn]], servers: Sequence[SearchProcess]
 ) -> None:
-    """A row per server and a column per balancer: its share of the calls; and how it went for the callers."""
+    """Print each server's share of the calls, and the throughput and latency, for each balancer."""
     slow = servers[-1].node
     headings = [
         plan.name.replace(" ", "\n", 1) + (f"\n{slow} slow" if plan.slow else "\n") for plan, _ in turns
@@ -79,17 +90,17 @@ def print_shares(
         table.add_row(server.node, f"{server.weight}", *shares)
     table.add_section()
     table.add_row("calls", "", *(f"{turn.by_node.total():,}" for _, turn in turns))
-    table.add_row("per s", "", *(f"{turn.by_node.total() / turn.seconds:,.0f}" for _, turn in turns))
+    table.add_row("calls/s", "", *(f"{turn.by_node.total() / turn.seconds:,.0f}" for _, turn in turns))
     for percent in (50, 99):
         values = (f"{percentile(turn.latencies_ms, percent):,.1f}" for _, turn in turns)
         table.add_row(f"p{percent} ms", "", *values)
-    _print_table(console, "Who answered, under each balancer", table)
+    _print_table(console, "Share of calls by balancer", table)
 
 
 def print_timeline(console: Console, entries: Sequence[TimelineEntry]) -> None:
-    """A row per deed of the demo, in seconds since the first call; what the client noticed has been shown."""
+    """Print the demo's stages and actions, timed from the first call. Cluster events were already shown live."""
     table = _table(numbers=["s"])
-    table.add_column("what happened")
+    table.add_column("event")
     for entry in entries:
         if entry.kind is not EntryKind.NOTICE:
             style = "bold" if entry.kind is EntryKind.PART else ""
@@ -99,7 +110,7 @@ def print_timeline(console: Console, entries: Sequence[TimelineEntry]) -> None:
 
 
 def print_result(console: Console, traffic: Traffic) -> None:
-    """The first failures in their own words, and how many there were."""
+    """Print the first few error messages and the total number of failed calls."""
     console.print()
     for problem in traffic.problems[:_PROBLEMS_SHOWN]:
         console.print(problem, style="red", markup=False)
@@ -109,8 +120,8 @@ def print_result(console: Console, traffic: Traffic) -> None:
 
 
 def print_commands(console: Console, shells: Sequence[tuple[str, Sequence[str]]]) -> None:
-    """Command lines to copy, under what they are. None is broken up."""
-    console.print("\nNow you:")
+    """Print commands for the user to copy, without wrapping them."""
+    console.print("\nTry it yourself:")
     for what, lines in shells:
         console.print(f"  {what}:", markup=False)
         for line in lines:

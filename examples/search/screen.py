@@ -1,7 +1,4 @@
-"""What the demo shows while it runs: a live table on a terminal; elsewhere a line for each thing as it happens.
-
-Layout only. Nothing that makes a terminal move is written to what is none.
-"""
+"""The demo's live output: a table on a terminal, otherwise one line per event without escape sequences."""
 
 from __future__ import annotations
 
@@ -22,14 +19,14 @@ from examples.search.traffic import Traffic
 _REDRAW_S = 0.2
 _LAST_ENTRIES = 8
 _WIDE = 96
-"""A terminal with this number of columns has room for whole addresses."""
+"""Minimum terminal width, in columns, for showing full addresses."""
 _STYLES = {"up": "green", "closed": "green", "-": "dim", "draining": "yellow", "half-open": "yellow"}
 _KIND_STYLES = {EntryKind.PART: "bold", EntryKind.DEED: "", EntryKind.NOTICE: "dim"}
 
 
 @contextlib.asynccontextmanager
 async def screen(console: Console, timeline: Timeline, fleet: Fleet, traffic: Traffic) -> AsyncIterator[None]:
-    """Show how all goes until leaving; the last picture stays."""
+    """Show live output until the block exits. The last frame remains on screen."""
     if not console.is_terminal or console.is_dumb_terminal:
         timeline.on_entry(lambda entry: console.print(_line(entry), soft_wrap=True))
         yield
@@ -56,7 +53,7 @@ def _picture(width: int, timeline: Timeline, rows: Sequence[ServerRow], traffic:
     heading = Text.assemble((f"{timeline.elapsed_s:6.1f} s  ", "dim"), (timeline.part, "bold"))
     answered = sum(row.calls for row in rows)
     counts = Text.assemble(
-        f"  {traffic.calls:,} calls, {answered:,} in the last second; asked again by the caller: "
+        f"  {traffic.calls:,} calls, {answered:,} in the last second; caller retries: "
         f"{traffic.asked_again:,}; ",
         (f"failed: {traffic.failed:,}", "bold red" if traffic.failed else "bold green"),
     )

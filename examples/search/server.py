@@ -1,9 +1,9 @@
-"""The search service: the generated skeleton filled in with an index, and one server process around it.
+"""The search service, implemented on the generated skeleton, and its server process.
 
     python -m examples.search.server --registry zeroconf:// --node a
     rpcfw run examples.search.server:make --register zeroconf://
 
-A server indexes first, listens then, and is registered last: until it can answer nobody calls it.
+A server builds its index, starts listening and only then registers, so it receives no calls before it is ready.
 """
 
 from __future__ import annotations
@@ -41,21 +41,21 @@ from examples.search.trouble import Trouble
 BEST_FILES = 5
 FILES_PER_LINE = 100
 LIMITS = rpcfw.Limits(min_ping_interval_s=0.5)
-"""The demo's client pings once a second, sometimes a little sooner, which the default limit would refuse in time."""
+"""The demo's client pings about once a second. Jitter would eventually exceed the default ping limit."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The command line.
+    """The server's command-line options.
 
     Attributes:
-        listen: where; port 0 asks the system for a free one.
-        node: the server's name, which goes with each reply, and into the registry as the label ``node``.
-        registry: the URL of one to be registered in; None for none.
-        weight: in the registry.
-        max_files: how many files are indexed; None for all.
-        index_file: has the index; the first server writes it. None for no file.
-        attached: the server reads its `Behaviour` from stdin, and ends when that is closed.
+        listen: the address to listen on. Port 0 selects a free port.
+        node: the server's name. It is sent with each reply and registered as the label ``node``.
+        registry: URL of the registry, or None to skip registration.
+        weight: the server's load balancing weight.
+        max_files: maximum number of files to index, or None to index all of them.
+        index_file: optional path of a shared index file. The first server creates it.
+        attached: whether to read `Behaviour` values from stdin and exit when stdin closes.
     """
 
     listen: rpcfw.Endpoint
@@ -68,7 +68,7 @@ class ServerOptions:
 
 
 class SearchServer(SearchSkeleton):
-    """Answers from one index. With each reply goes the name of the node that gave it, as metadata ``node``."""
+    """Serves searches from one index. Each reply carries the server's name in the ``node`` metadata."""
 
     def __init__(self, index: Index, node: str) -> None:
         self._index = index
@@ -87,7 +87,7 @@ class SearchServer(SearchSkeleton):
                     return
                 left -= 1
                 yield Hit(match.document.path, line.number, line.text, match.score)
-            await asyncio.sleep(0)  # other calls get their turn between two files
+            await asyncio.sleep(0)  # let other calls run between files
 
     async def upload(self, documents: AsyncIterator[Document]) -> Uploaded:
         self._sign()
@@ -97,7 +97,7 @@ class SearchServer(SearchSkeleton):
             count += 1
             size_bytes += added.size_bytes
             words += added.words
-            await asyncio.sleep(0)  # and between two documents, even if all have arrived already
+            await asyncio.sleep(0)  # let other calls run even if all documents are already buffered
         return Uploaded(count, size_bytes, words)
 
     async def refine(self, steps: AsyncIterator[Refinement]) -> AsyncIterator[Refined]:
@@ -122,7 +122,7 @@ class SearchServer(SearchSkeleton):
 
 
 def parse(text: str) -> Query:
-    """Read a query; what the search calls a `QueryError` leaves the service as `BadQuery`."""
+    """Parse a query, converting `QueryError` to the service's declared `BadQuery` error."""
     try:
         return Query.parse(text)
     except QueryError as error:
@@ -130,17 +130,17 @@ def parse(text: str) -> Query:
 
 
 def count_of(matches: list[Match]) -> Count:
-    """How many files matched, and how often the terms occur in them."""
+    """Count the matching files and the occurrences of the terms in them."""
     return Count(len(matches), sum(match.occurrences for match in matches))
 
 
 async def make(node: str = "search", max_files: int | None = None) -> SearchServer:
-    """A server object over the standard library's source; tells on stderr how far the indexing is."""
+    """Create a service that searches the standard library. Indexing progress is printed to stderr."""
     return SearchServer(await index_stdlib(max_files), node)
 
 
 async def index_stdlib(max_files: int | None) -> Index:
-    """An index of the standard library's source; tells on stderr how far it is."""
+    """Index the source of the standard library, printing progress to stderr."""
     root = stdlib_root()
     files = python_files(root)[:max_files]
     index = Index()
@@ -148,12 +148,12 @@ async def index_stdlib(max_files: int | None) -> Index:
         index.add(file.relative_to(root).as_posix(), read_source(file))
         if done % FILES_PER_LINE == 0 or done == len(files):
             print(f"indexed {done} of {len(files)} files", file=sys.stderr, flush=True)
-        await asyncio.sleep(0)  # Ctrl-C is heard between two files
+        await asyncio.sleep(0)  # allow Ctrl-C between files
     return index
 
 
 async def shared_index(file: Path, max_files: int | None) -> Index:
-    """The index that is kept in a file; where there is none yet, one is made and kept there."""
+    """Load the index from `file`, or build and save it if the file does not exist."""
     index = kept_index(file)
     if index is None:
         index = await index_stdlib(max_files)
@@ -162,19 +162,19 @@ async def shared_index(file: Path, max_files: int | None) -> Index:
 
 
 def kept_index(file: Path) -> Index | None:
-    """What `keep_index` has kept, or None."""
+    """Load the index saved by `keep_index`, or return None if there is none."""
     return Index.load(file.read_bytes()) if file.exists() else None
 
 
 def keep_index(file: Path, index: Index) -> None:
-    """Keep an index for other servers; they find all of it or nothing."""
+    """Save an index atomically so that other servers can load it."""
     unfinished = file.with_suffix(f".{os.getpid()}")
     unfinished.write_bytes(index.dump())
     unfinished.replace(file)
 
 
 async def serve(options: ServerOptions, trouble: Trouble) -> None:
-    """Index, serve, register; until this task is cancelled. It leaves the registry then, and calls in progress end."""
+    """Index, listen and register, then serve until cancelled. On cancellation, deregister and drain the calls."""
     if options.index_file is not None:
         index = await shared_index(options.index_file, options.max_files)
     else:
@@ -194,7 +194,7 @@ async def serve(options: ServerOptions, trouble: Trouble) -> None:
 
 
 async def serve_until_told_to_stop(options: ServerOptions) -> None:
-    """Serve until SIGTERM or SIGINT; a second signal ends the calls in progress too."""
+    """Serve until SIGTERM or SIGINT. A second signal also cancels the calls in progress."""
     trouble = Trouble()
     serving = asyncio.ensure_future(serve(options, trouble))
     loop = asyncio.get_running_loop()
@@ -210,24 +210,32 @@ async def serve_until_told_to_stop(options: ServerOptions) -> None:
 
 
 def main() -> None:
-    """Read the command line and serve."""
+    """Parse the command line and run the server."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.search.server",
-        description="One search server.",
+        description="Run a search server.",
         formatter_class=argparse.ArgumentDefaultsHelpFormatter,
     )
-    parser.add_argument("--listen", default="tcp://127.0.0.1:0", metavar="URL", help="port 0: any free one")
-    parser.add_argument("--node", default="search", metavar="NAME", help="goes with each reply")
-    parser.add_argument("--registry", metavar="URL", help="be registered there, such as zeroconf://")
-    parser.add_argument("--weight", type=int, metavar="N", help="in the registry")
     parser.add_argument(
-        "--files", type=int, metavar="N", help="index the first N files only, for a quick look"
+        "--listen",
+        default="tcp://127.0.0.1:0",
+        metavar="URL",
+        help="address to listen on; port 0 selects a free port",
+    )
+    parser.add_argument("--node", default="search", metavar="NAME", help="server name, sent with each reply")
+    parser.add_argument("--registry", metavar="URL", help="registry to register with, such as zeroconf://")
+    parser.add_argument("--weight", type=int, metavar="N", help="load balancing weight")
+    parser.add_argument(
+        "--files", type=int, metavar="N", help="index only the first N files, for a faster start"
     )
     parser.add_argument(
-        "--index", type=Path, metavar="FILE", help="read the index from there, or keep it there"
+        "--index",
+        type=Path,
+        metavar="FILE",
+        help="load the index from this file, or create it if it is missing",
     )
     parser.add_argument(
-        "--attached", action="store_true", help="read from stdin how to answer, and end when it ends"
+        "--attached", action="store_true", help="read behaviour changes from stdin and exit when it closes"
     )
     given = parser.parse_args()
     try:

@@ -1,4 +1,4 @@
-"""What happens in the demo, and when: what it does itself, and what its client notices."""
+"""A timestamped record of the demo's actions and the client's cluster events."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from collections.abc import Callable
 
 
 class EntryKind(enum.Enum):
-    """What an entry is about."""
+    """The type of a timeline entry."""
 
     PART = "part"
-    """A part of the demo begins."""
+    """The start of a stage."""
     DEED = "deed"
-    """The demo does something, or sums up what came of it."""
+    """An action taken by the demo, or a summary of its result."""
     NOTICE = "notice"
-    """The client noticed something: an event of its cluster."""
+    """A cluster event reported by the client."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TimelineEntry:
-    """One thing that happened, and when: in seconds since the timeline began."""
+    """An event and its time in seconds since the start of the timeline."""
 
     at_s: float
     kind: EntryKind
@@ -29,7 +29,7 @@ class TimelineEntry:
 
 
 class Timeline:
-    """Entries in the order in which they happened. Its clock is the running loop's, and begins when it is made."""
+    """A chronological list of entries, timed with the event loop's clock from the moment of creation."""
 
     def __init__(self) -> None:
         self.entries: list[TimelineEntry] = []
@@ -40,29 +40,29 @@ class Timeline:
 
     @property
     def elapsed_s(self) -> float:
-        """Since it began."""
+        """Seconds since the start of the timeline."""
         return self._loop.time() - self._start
 
     def restart(self) -> None:
-        """Forget all entries; the clock begins anew."""
+        """Remove all entries and reset the clock."""
         self.entries.clear()
         self._start = self._loop.time()
 
     def on_entry(self, listener: Callable[[TimelineEntry], None]) -> None:
-        """Tell this listener of each entry from now on."""
+        """Call `listener` for each new entry."""
         self._listeners.append(listener)
 
     def begin(self, part: str) -> None:
-        """A part of the demo begins."""
+        """Record the start of a stage."""
         self.part = part
         self._add(EntryKind.PART, part)
 
     def tell(self, deed: str) -> None:
-        """The demo does something, or sums up."""
+        """Record an action or a summary."""
         self._add(EntryKind.DEED, deed)
 
     def notice(self, event: str) -> None:
-        """The client has noticed something."""
+        """Record a cluster event."""
         self._add(EntryKind.NOTICE, event)
 
     def _add(self, kind: EntryKind, text: str) -> None:

@@ -1,7 +1,7 @@
-"""Callers that ask the workload's questions for a while, and what came of it: the client side of the demo.
+"""The client side of the demo: concurrent callers that send the workload and collect statistics.
 
-A call that breaks in its middle is asked again by the caller, as an application would, and counted as such; what
-rpcfw repeats by itself is counted apart. Processes and tables are elsewhere.
+The caller retries interrupted streams itself, as an application would. These retries are counted separately from
+rpcfw's automatic retries.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from examples.search.workload import Question
 TIMEOUT_S = 10.0
 TIMES_ASKED = 3
 PAUSE_S = 0.02
-"""Between two calls of a caller, so that the demo does not take all of a machine with two cores."""
+"""Delay between a caller's requests, so that the demo does not saturate a two-core machine."""
 
 
 class Attempts:
-    """Middleware that counts how often each method is tried; put it below the retry."""
+    """Middleware that counts the attempts per method. Place it after `Retry`."""
 
     def __init__(self) -> None:
         self.by_method: Counter[str] = Counter()
@@ -43,15 +43,15 @@ class Attempts:
 
 @dataclasses.dataclass(slots=True)
 class MethodStatistics:
-    """What came of the calls of one method.
+    """Statistics for the calls to one method.
 
     Attributes:
-        calls: as the callers see them; repetitions are not counted.
-        asked_again: how often a caller had to ask again because a call broke in its middle.
-        failed: calls that gave no answer, or a wrong one.
-        bytes_out: of the messages sent, as they are encoded.
-        bytes_back: of the messages received.
-        latencies_ms: of all calls that were answered, repetitions included.
+        calls: number of calls, excluding retries.
+        asked_again: number of times a caller retried an interrupted call.
+        failed: number of calls that returned no result or a wrong result.
+        bytes_out: encoded size of the messages sent.
+        bytes_back: encoded size of the messages received.
+        latencies_ms: latency of each completed call, including its retries.
     """
 
     calls: int = 0
@@ -64,12 +64,12 @@ class MethodStatistics:
 
 @dataclasses.dataclass(slots=True)
 class Turn:
-    """Who answered the calls that began in one part of the demo, and how quickly.
+    """Statistics for the calls that started during one balancer run.
 
     Attributes:
-        by_node: answers by the name of the server.
-        latencies_ms: of these calls.
-        seconds: how long the part was; 0 while it goes on.
+        by_node: number of replies per server name.
+        latencies_ms: latency of each call.
+        seconds: duration of the run, or 0 while it is in progress.
     """
 
     by_node: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -78,12 +78,12 @@ class Turn:
 
 
 class Traffic:
-    """A number of callers, each of which asks all questions in turn, over and over.
+    """A group of concurrent callers that each cycle through the workload.
 
     Attributes:
-        by_method: what came of the calls.
-        turn: takes note of the calls that begin now; None: nobody does.
-        problems: of the calls that failed, in words.
+        by_method: statistics per method.
+        turn: the `Turn` that records newly started calls, if any.
+        problems: error messages of the failed calls.
     """
 
     def __init__(self, stub: SearchStub, questions: Sequence[Question], callers: int) -> None:
@@ -99,45 +99,45 @@ class Traffic:
 
     @property
     def calls(self) -> int:
-        """All that have ended."""
+        """The number of finished calls."""
         return sum(statistics.calls for statistics in self.by_method.values())
 
     @property
     def asked_again(self) -> int:
-        """How often a caller had to ask again."""
+        """The number of retries made by the callers."""
         return sum(statistics.asked_again for statistics in self.by_method.values())
 
     @property
     def failed(self) -> int:
-        """Calls that failed."""
+        """The number of failed calls."""
         return sum(statistics.failed for statistics in self.by_method.values())
 
     async def run(self) -> None:
-        """Ask until `stop`. Ends when the last call has ended."""
+        """Send calls until `stop` is called, then wait for the calls in progress."""
         async with asyncio.TaskGroup() as callers:
             for nth in range(self._callers):
                 callers.create_task(self._ask_in_turn(nth * len(self._questions) // self._callers))
 
     def stop(self) -> None:
-        """Begin no more calls."""
+        """Stop starting new calls."""
         self._stopping = True
 
     def last_second(self) -> Counter[str]:
-        """How many calls each server answered in the last second."""
+        """Return the number of calls that each server answered in the last second."""
         recent, since = self._recent, asyncio.get_running_loop().time() - 1.0
         while recent and recent[0][0] < since:
             recent.popleft()
         return Counter(node for _, node in recent)
 
     async def answer_of(self, node: str) -> None:
-        """Wait for a server's first answer to a call that begins from now on."""
+        """Wait until the server answers a call that was started after this point."""
         loop = asyncio.get_running_loop()
         answered: asyncio.Future[None] = loop.create_future()
         self._awaited.append((node, loop.time(), answered))
         await answered
 
     async def ask(self, question: Question) -> None:
-        """Ask once, repeat what broke where that does no harm, and count what came of it."""
+        """Send one request, retry it if that is safe, and record the result."""
         statistics, turn = self.by_method[question.method.name], self.turn
         about: dict[str, str | bytes] = {}
         stub = self._stub.with_options(timeout_s=TIMEOUT_S, reply_metadata=about)
@@ -172,20 +172,20 @@ class Traffic:
     async def _replies(
         self, question: Question, stub: SearchStub, statistics: MethodStatistics
     ) -> list[Any] | None:
-        """All messages of the answer; None when the call failed.
+        """Return all reply messages, or None if the call failed.
 
-        rpcfw has repeated already what it may: idempotent calls before their first item. This caller knows more:
-        asking for all hits again, or uploading the same files again, does no harm. It asks elsewhere then.
+        rpcfw only retries idempotent calls, and only before their first item. This application knows that restarting a
+        search or uploading the same files again is also safe, so it retries those on another server.
         """
         tried: list[str] = []
         for left in reversed(range(TIMES_ASKED)):
             replies = []
             try:
                 async for reply in question.ask(stub):
-                    replies.append(reply)  # noqa: PERF401  a stream that breaks leaves its first items
+                    replies.append(reply)  # noqa: PERF401  keep the items received before an error
             except rpcfw.RpcError as error:
-                broke_in_its_middle = bool(replies) or question.method.kind.streams_in
-                if error.code is rpcfw.Code.UNAVAILABLE and broke_in_its_middle and left:
+                interrupted = bool(replies) or question.method.kind.streams_in
+                if error.code is rpcfw.Code.UNAVAILABLE and interrupted and left:
                     statistics.asked_again += 1
                     tried.append(error.endpoint)
                     route = rpcfw.CallRoute()
@@ -206,11 +206,11 @@ class Traffic:
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The nearest-rank percentile; not a number without any values."""
+    """Return the nearest-rank percentile, or NaN if there are no values."""
     ordered = sorted(values)
     return ordered[math.ceil(percent / 100 * len(ordered)) - 1] if ordered else math.nan
 
 
 def encoded_bytes(messages: Sequence[Any]) -> int:
-    """The encoded size of messages, without the frames around them."""
+    """Return the encoded size of the messages, excluding framing."""
     return sum(len(msgspec.msgpack.encode(message)) for message in messages)

@@ -1,7 +1,4 @@
-"""Middleware by which the demo makes a server fail its calls or answer slowly, to show how clients react.
-
-A real server needs none of this.
-"""
+"""Fault injection middleware that makes a server fail or delay its calls. It is only for the demo."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ SLOW_S = 0.25
 
 
 class Behaviour(enum.Enum):
-    """How a server answers its calls."""
+    """How a server responds to calls."""
 
     HEALTHY = "healthy"
     FAILING = "failing"
@@ -25,24 +22,24 @@ class Behaviour(enum.Enum):
 
 
 class Trouble:
-    """Middleware of one server.
+    """Server middleware that injects failures or delays.
 
     Attributes:
-        behaviour: how the server answers now.
+        behaviour: the server's current behaviour.
     """
 
     def __init__(self) -> None:
         self.behaviour = Behaviour.HEALTHY
 
     async def follow(self, lines: asyncio.StreamReader) -> None:
-        """Take a `Behaviour` from each line, until there are no more."""
+        """Read one `Behaviour` per line until the end of the stream."""
         async for line in lines:
             self.behaviour = Behaviour(line.decode().strip())
 
     def __call__(self, handler: rpcfw.Handler) -> rpcfw.Handler:
         async def troubled(call: rpcfw.Call) -> Any:
             if self.behaviour is Behaviour.FAILING:
-                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this server was told to fail its calls")
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "failure injected by the demo")
             if self.behaviour is Behaviour.SLOW:
                 await asyncio.sleep(SLOW_S)
             return await handler(call)

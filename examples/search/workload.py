@@ -1,7 +1,6 @@
-"""What the demo asks: a fixed list of questions of all four kinds of call, and how to tell a wrong answer.
+"""The demo's workload: a fixed list of unary and streaming requests, each with a check for its result.
 
-Each question knows how to ask itself through a generated stub. Who asks how often, and what is counted, is the
-business of `traffic`.
+The `traffic` module sends the requests and collects the statistics.
 """
 
 from __future__ import annotations
@@ -59,13 +58,13 @@ REFINEMENTS = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Question:
-    """One call to make.
+    """A request in the workload.
 
     Attributes:
-        method: what is called.
-        sent: the messages that go out: the arguments, or the items of the caller's stream.
-        ask: makes the call and yields the messages that come back.
-        problem: what is wrong with the messages that came back; empty when nothing is.
+        method: the method to call.
+        sent: the arguments, or the items of the request stream.
+        ask: a function that makes the call and yields the replies.
+        problem: a function that checks the replies. It returns an error message, or "" if they are correct.
     """
 
     method: rpcfw.MethodSpec
@@ -75,7 +74,7 @@ class Question:
 
 
 def uploaded_documents() -> list[Document]:
-    """What is uploaded: the source of this very example."""
+    """Return the documents to upload, which are the source files of this example."""
     root = Path(__file__).parent
     return [
         Document(f"examples/search/{file.relative_to(root).as_posix()}", read_source(file))
@@ -84,7 +83,7 @@ def uploaded_documents() -> list[Document]:
 
 
 async def questions_about(stub: SearchStub) -> list[Question]:
-    """The fixed list in the order in which it is asked; what the server behind `stub` answers now is the truth."""
+    """Build the workload in request order, using the server's current replies as the expected results."""
     documents = uploaded_documents()
     counts = [
         count_question(query, counts_while_uploading(query, await stub.count(query), documents))
@@ -107,7 +106,7 @@ async def questions_about(stub: SearchStub) -> list[Question]:
 
 
 def counts_while_uploading(query: str, before: Count, documents: Sequence[Document]) -> list[Count]:
-    """Every right answer of a server that may have taken some of the documents: counts of separate files add up."""
+    """Return every count that is valid while the server has received only some of the documents."""
     index, right = Index(), [before]
     for document in documents:
         index.add(document.path, document.text)
@@ -118,30 +117,30 @@ def counts_while_uploading(query: str, before: Count, documents: Sequence[Docume
 
 
 def count_question(query: str, right: Sequence[Count]) -> Question:
-    """Unary: a wrong answer is a count that no server can have."""
+    """Build a unary request that checks that the count is one of `right`."""
 
     async def ask(stub: SearchStub) -> AsyncIterator[Count]:
         yield await stub.count(query)
 
     def problem(replies: Sequence[Any]) -> str:
-        return "" if replies[0] in right else f"count({query!r}) gave {replies[0]}, and {right[0]} is right"
+        return "" if replies[0] in right else f"count({query!r}) returned {replies[0]}, expected {right[0]}"
 
     return Question(_METHODS["count"], [query], ask, problem)
 
 
 def find_question(query: str, limit: int, at_least: int) -> Question:
-    """Server stream: a wrong answer has too few hits or too many."""
+    """Build a server-streaming request that checks the number of hits."""
 
     def problem(replies: Sequence[Any]) -> str:
         if at_least <= len(replies) <= limit:
             return ""
-        return f"find({query!r}, {limit}) gave {len(replies)} hits, and {at_least} or more are right"
+        return f"find({query!r}, {limit}) returned {len(replies)} hits, expected {at_least} to {limit}"
 
     return Question(_METHODS["find"], [query, limit], lambda stub: stub.find(query, limit), problem)
 
 
 def upload_question(documents: Sequence[Document]) -> Question:
-    """Client stream: a wrong answer counts other documents or bytes than were sent."""
+    """Build a client-streaming request that checks the number of documents and bytes received."""
     right = (len(documents), sum(len(document.text.encode()) for document in documents))
 
     async def one_after_another() -> AsyncIterator[Document]:
@@ -153,13 +152,13 @@ def upload_question(documents: Sequence[Document]) -> Question:
 
     def problem(replies: Sequence[Any]) -> str:
         got = (replies[0].documents, replies[0].size_bytes)
-        return "" if got == right else f"upload gave {replies[0]}, and (documents, bytes) = {right} were sent"
+        return "" if got == right else f"upload returned {replies[0]}, expected (documents, bytes) = {right}"
 
     return Question(_METHODS["upload"], documents, ask, problem)
 
 
 def refine_question(steps: Sequence[Refinement]) -> Question:
-    """Both ways, like a person: the next step is taken once the last one has been answered."""
+    """Build a bidirectional request that sends each step after the reply to the previous one."""
 
     async def ask(stub: SearchStub) -> AsyncIterator[Any]:
         turn = asyncio.Semaphore(1)

@@ -1,4 +1,4 @@
-"""A shop as three services behind a website: what a real service needs around its methods, and nothing else.
+"""An online shop built from three services behind a web application, with authentication and telemetry.
 
-`python -m examples.shop` starts it and takes a tour. Read `contract` first, then `catalog`, `cart` and `payment`.
+Run `python -m examples.shop` for a guided tour. Read `contract` first, then `catalog`, `cart` and `payment`.
 """

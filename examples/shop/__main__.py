@@ -1,4 +1,4 @@
-"""The shop on this machine, and a tour of it: ``python -m examples.shop [--stay]``."""
+"""Run the shop locally and take a guided tour: ``python -m examples.shop [--stay]``."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from examples.shop.traces import read_spans, trace_of
 
 
 async def show(folder: Path, console: Console, *, stay: bool) -> bool:
-    """Start the shop, take the tour, and print what happened. True when all went as it should."""
-    console.print("starting a registry, three services with two workers each, and the website ...")
+    """Start the shop, run the tour and print the results. Return True if every step succeeded."""
+    console.print("starting a registry, three services with two workers each, and the web application ...")
     async with launched(folder) as shop:
         steps, request_id = await tour(shop)
         print_steps(console, steps)
-        console.print("\nThe payment, as it was traced:")
+        console.print("\nTrace of the payment:")
         print_trace(console, trace_of(request_id, read_spans(folder)))
-        console.print("\nWhat Prometheus would read:")
+        console.print("\nPrometheus metrics:")
         print_metrics(console, await read_metrics(shop.metrics))
         if stay:
-            console.print(f"\nThe shop is open: {shop.url}/docs  (Ctrl-C closes it)")
+            console.print(f"\nThe shop is running at {shop.url}/docs  (press Ctrl-C to stop)")
             console.print("Log in as", " or ".join(f"{name} / {word}" for name, word in PASSWORDS.items()))
             console.print("Metrics:", *shop.metrics)
-            console.print(f"See the services: rpcfw services --registry {shop.registry}")
+            console.print(f"List the services: rpcfw services --registry {shop.registry}")
             await told_to_stop()
     return all(step.is_right for step in steps)
 
@@ -48,7 +48,7 @@ async def told_to_stop() -> None:
 
 
 async def run(*, stay: bool) -> bool:
-    """The whole of it, in a folder that is gone afterwards. SIGTERM ends it as Ctrl-C does, with all programs."""
+    """Run the shop in a temporary directory. SIGTERM stops it and all its processes, like Ctrl-C."""
     this = asyncio.current_task()
     assert this is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, this.cancel)
@@ -57,9 +57,9 @@ async def run(*, stay: bool) -> bool:
 
 
 def main() -> int:
-    """Read the command line and go; 0 when all went as it should."""
+    """Parse the command line and run the tour. Return 0 if every step succeeded."""
     parser = argparse.ArgumentParser(prog="python -m examples.shop", description=__doc__)
-    parser.add_argument("--stay", action="store_true", help="leave the shop open after the tour")
+    parser.add_argument("--stay", action="store_true", help="keep the shop running after the tour")
     options = parser.parse_args()
     try:
         return 0 if asyncio.run(run(stay=options.stay)) else 1
@@ -67,7 +67,7 @@ def main() -> int:
         print(error, file=sys.stderr)
         return 1
     except (KeyboardInterrupt, asyncio.CancelledError):
-        print("interrupted; all programs have been ended", file=sys.stderr)
+        print("interrupted; all processes have been stopped", file=sys.stderr)
         return 130
 
 

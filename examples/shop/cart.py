@@ -1,4 +1,4 @@
-"""The cart: asks the catalog for prices and has orders paid."""
+"""The cart service. It gets prices from the catalog and charges orders through the payment service."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class CartService(Cart):
 
 
 def customer() -> str:
-    """The name of the customer who calls."""
+    """Return the name of the authenticated customer."""
     return rpcfw.current_call().principal.name
 
 

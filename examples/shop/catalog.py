@@ -13,7 +13,7 @@ from examples.shop.products import products
 
 
 class CatalogService(Catalog):
-    """Answers from the database at `path`, where products are added that it does not have yet."""
+    """Serves the products in the database at `path`. Missing products from `assortment` are added on startup."""
 
     def __init__(self, path: Path, assortment: Iterable[Product]) -> None:
         self._path = path
@@ -56,6 +56,6 @@ class CatalogService(Catalog):
 
 
 def create() -> rpcfw.Server:
-    """What ``rpcfw run examples.shop.catalog:create`` serves."""
+    """Create the server for ``rpcfw run examples.shop.catalog:create``."""
     settings = ServiceSettings.from_environment()
     return serve("catalog", CatalogService(settings.folder / "catalog.db", products()), settings)

@@ -1,7 +1,7 @@
-"""The interfaces of the shop's services, and their messages.
+"""The interfaces and messages of the shop's services.
 
-Prices are whole cents. Values outside their bounds are refused before a method runs. All methods are idempotent, so
-that clients call again by themselves when a reply is lost.
+Prices are in cents. Out-of-range values are rejected before a method runs. All methods are idempotent, so clients retry
+automatically if a reply is lost.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ShortText = Annotated[str, Field(max_length=200)]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Product:
-    """Something to buy. The `sku` is its identity."""
+    """A product, identified by its `sku`."""
 
     sku: str
     name: str
@@ -31,7 +31,7 @@ class Product:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Line:
-    """A product in an order, at the price that it had when it was put there."""
+    """A product and its quantity, at the price it had when it was added to the cart."""
 
     product: Product
     quantity: Quantity
@@ -39,7 +39,7 @@ class Line:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Order:
-    """What somebody buys. It does not change any more."""
+    """A placed order. Orders are immutable."""
 
     order_id: str
     lines: list[Line]
@@ -48,7 +48,7 @@ class Order:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Receipt:
-    """An order that is paid."""
+    """The receipt for a paid order."""
 
     order_id: str
     total_cents: Cents
@@ -61,7 +61,7 @@ class UnknownProduct(rpcfw.ServiceError):
 
 
 class NothingToOrder(rpcfw.ServiceError):
-    """The cart is empty, and no order waits to be paid."""
+    """The cart is empty and there is no unpaid order."""
 
 
 class UnknownOrder(rpcfw.ServiceError):
@@ -71,57 +71,57 @@ class UnknownOrder(rpcfw.ServiceError):
 
 
 class CardDeclined(rpcfw.ServiceError):
-    """The bank refuses the card; another one may do."""
+    """The bank declined the card."""
 
     reason: str
 
 
 @rpcfw.service("shop.Catalog", version="1.0")
 class Catalog(Protocol):
-    """What there is to buy."""
+    """The product catalog."""
 
     @public
     @rpcfw.idempotent
     async def search(self, text: ShortText, limit: Limit = 20) -> list[Product]:
-        """Products whose names have all words of the text, the cheapest first."""
+        """Return the products whose names contain every word of `text`, cheapest first."""
         ...
 
     @public
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def product(self, sku: str) -> Product:
-        """One product."""
+        """Return the product with the given SKU."""
         ...
 
     @requires("staff")
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def set_price(self, sku: str, price_cents: Cents) -> Product:
-        """Change what a product costs from now on."""
+        """Change the price of a product."""
         ...
 
 
 @rpcfw.service("shop.Cart", version="1.0")
 @requires("customer")
 class Cart(Protocol):
-    """The cart of the customer who calls, and the orders that come of it."""
+    """The authenticated customer's cart and orders."""
 
     @rpcfw.idempotent
     async def contents(self) -> list[Line]:
-        """What is in the cart."""
+        """Return the contents of the cart."""
         ...
 
     @rpcfw.method(idempotent=True, raises=[UnknownProduct])
     async def put(self, sku: str, quantity: Quantity = 1) -> list[Line]:
-        """Have this many of a product in the cart, none with 0; gives what is in it then."""
+        """Set the quantity of a product and return the updated cart. A quantity of 0 removes the product."""
         ...
 
     @rpcfw.method(idempotent=True, raises=[NothingToOrder])
     async def place_order(self) -> Order:
-        """Make an order of the cart, which is empty then. With an empty cart, the last order that is not paid."""
+        """Create an order from the cart and empty the cart. If it is already empty, return the last unpaid order."""
         ...
 
     @rpcfw.method(idempotent=True, raises=[UnknownOrder, CardDeclined])
     async def pay(self, order_id: str, card: ShortText) -> Receipt:
-        """Pay an order, once however often this is called."""
+        """Pay for an order. Repeated calls charge the customer only once."""
         ...
 
 

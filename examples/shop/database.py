@@ -1,4 +1,4 @@
-"""SQLite for the services, whose workers share one file each. All of this blocks, so it runs in threads."""
+"""SQLite access for the services. The workers of a service share one file. Calls block, so run them in threads."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ from pathlib import Path
 
 @contextlib.contextmanager
 def opened(path: Path) -> Iterator[sqlite3.Connection]:
-    """A connection for one transaction: all that it changed is kept after the block, and nothing if that raises."""
+    """Open a connection for one transaction. Commit when the block exits, or roll back if it raises."""
     with contextlib.closing(sqlite3.connect(path, isolation_level="IMMEDIATE")) as database, database:
         yield database

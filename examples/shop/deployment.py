@@ -1,4 +1,4 @@
-"""What all processes of the shop share: their settings, and the middleware and observers of each server and client."""
+"""Settings, middleware and observers shared by all of the shop's servers and clients."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ HANDED_ON = ("authorization", "request-id")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServiceSettings:
-    """What a process reads from its environment.
+    """Settings read from environment variables.
 
     Attributes:
-        folder: has the databases and the keys.
-        registry: URL of the registry in which the services are found.
+        folder: the directory that contains the databases and keys.
+        registry: URL of the service registry.
     """
 
     folder: Path

@@ -1,4 +1,4 @@
-"""The whole shop on this machine: a registry, three services with two workers each, and the website."""
+"""Run the whole shop locally: a registry, three services with two workers each, and the web application."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from examples.shop.tokens import make_keys
 SERVICES = ("catalog", "payment", "cart")
 WORKERS = 2
 PASSWORDS = {"ada": "countess", "grace": "admiral"}
-"""Ada is a customer, Grace works here."""
+"""Ada is a customer and Grace is a staff member."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunningShop:
-    """Where the shop is.
+    """The addresses and processes of a running shop.
 
     Attributes:
-        url: of the website.
-        registry: URL of the registry with all services.
-        metrics: URLs of the pages with the metrics of the services.
-        folder: has the databases and what the programs print.
-        services: by name.
+        url: URL of the web application.
+        registry: URL of the service registry.
+        metrics: URLs of the services' metrics endpoints.
+        folder: the directory that contains the databases and logs.
+        services: the service processes by name.
     """
 
     url: str
@@ -40,7 +40,7 @@ class RunningShop:
 
 @contextlib.asynccontextmanager
 async def launched(folder: Path) -> AsyncIterator[RunningShop]:
-    """Start the shop, with its data in this folder; it is ended after the block."""
+    """Start the shop with its data in `folder`, and stop it when the block exits."""
     make_keys(folder)
     accounts = Accounts(folder / "accounts.db")
     accounts.add("ada", PASSWORDS["ada"], ["customer"])

@@ -1,4 +1,4 @@
-"""A few numbers from the pages that Prometheus reads."""
+"""Read call statistics from the services' Prometheus endpoints."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DURATION = "rpc_server_call_duration_seconds"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodCalls:
-    """Calls of one method that ended in the same way, at all workers."""
+    """The calls to one method that finished with the same status, summed over all workers."""
 
     method: str
     status: str
@@ -23,13 +23,13 @@ class MethodCalls:
 
 
 async def read_metrics(urls: Sequence[str]) -> list[MethodCalls]:
-    """The calls on all pages."""
+    """Fetch and parse the metrics at each URL."""
     async with httpx.AsyncClient() as browser:
         return [calls for url in urls for calls in calls_in((await browser.get(url)).text)]
 
 
 def calls_in(page: str) -> Iterator[MethodCalls]:
-    """How often each method was called, how that ended, and how long it took."""
+    """Yield the call count and mean duration for each method and status."""
     totals: dict[tuple[str, str, str], float] = defaultdict(float)
     for family in text_string_to_metric_families(page):
         for sample in family.samples:

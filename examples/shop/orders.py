@@ -1,4 +1,4 @@
-"""Carts and orders in SQLite. A cart changes, an order does not: it is kept as it was placed."""
+"""Carts and orders in SQLite. An order never changes after it is placed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CREATE TABLE IF NOT EXISTS orders (
 
 
 class Orders:
-    """What customers have in their carts, and what they have ordered."""
+    """Storage for the customers' carts and orders."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -29,7 +29,7 @@ class Orders:
             database.executescript(SCHEMA)
 
     def cart(self, customer: str) -> list[Line]:
-        """What a customer has in the cart."""
+        """Return the contents of a customer's cart."""
         with opened(self._path) as database:
             rows = database.execute(
                 "SELECT sku, name, price_cents, quantity FROM carts WHERE customer = ? ORDER BY sku",
@@ -38,7 +38,7 @@ class Orders:
             return [Line(Product(*product), quantity) for *product, quantity in rows]
 
     def put(self, customer: str, product: Product, quantity: int) -> None:
-        """Have this many of a product in the cart."""
+        """Set the quantity of a product in a customer's cart."""
         with opened(self._path) as database:
             database.execute("DELETE FROM carts WHERE customer = ? AND sku = ?", [customer, product.sku])
             if quantity:
@@ -46,7 +46,7 @@ class Orders:
                 database.execute("INSERT INTO carts VALUES (?, ?, ?, ?, ?)", row)
 
     def place(self, customer: str) -> Order:
-        """Make an order of the cart; if that is empty, give the last order that is not paid."""
+        """Create an order from the cart. If the cart is empty, return the last unpaid order."""
         with opened(self._path) as database:
             rows = database.execute(
                 "DELETE FROM carts WHERE customer = ? RETURNING sku, name, price_cents, quantity", [customer]
@@ -68,7 +68,7 @@ class Orders:
         raise NothingToOrder
 
     def order(self, customer: str, order_id: str) -> Order:
-        """An order of this customer; those of others are unknown."""
+        """Return one of the customer's orders. Raises UnknownOrder for another customer's order."""
         with opened(self._path) as database:
             found = database.execute(
                 "SELECT content FROM orders WHERE customer = ? AND order_id = ?", [customer, order_id]
@@ -78,6 +78,6 @@ class Orders:
         raise UnknownOrder(order_id)
 
     def mark_paid(self, order_id: str) -> None:
-        """The order has been paid."""
+        """Mark an order as paid."""
         with opened(self._path) as database:
             database.execute("UPDATE orders SET paid = 1 WHERE order_id = ?", [order_id])

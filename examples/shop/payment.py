@@ -1,4 +1,4 @@
-"""Payment: a bank that sometimes fails, and money that is taken once all the same."""
+"""The payment service. It charges each order exactly once, even though the simulated bank sometimes fails."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from examples.shop.deployment import ServiceSettings, serve
 
 DECLINED_CARD = "4000 0000 0000 0002"
 LOST_REPLY_CARD = "4000 0000 0000 0119"
-"""Cards for tests, as banks have them. With the second one the money is taken, and the bank's first answer is lost."""
+"""Test card numbers. With the second card, the charge succeeds but the bank's first reply is lost."""
 
 
 class PaymentService(Payment):
-    """Stands for a bank: the table of charges at `path` is what a real one keeps.
+    """A simulated bank that records its charges in the database at `path`.
 
-    The order's id is the table's key, so that a charge which comes again changes nothing. That holds for all workers,
-    and over restarts.
+    The order ID is the primary key, so a repeated charge has no effect, even on another worker or after a restart.
     """
 
     def __init__(self, path: Path) -> None:
@@ -46,6 +45,6 @@ class PaymentService(Payment):
 
 
 def create() -> rpcfw.Server:
-    """What ``rpcfw run examples.shop.payment:create`` serves."""
+    """Create the server for ``rpcfw run examples.shop.payment:create``."""
     settings = ServiceSettings.from_environment()
     return serve("payment", PaymentService(settings.folder / "payment.db"), settings)

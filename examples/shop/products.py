@@ -1,4 +1,4 @@
-"""The assortment: 20,000 products, the same ones every time."""
+"""A deterministic catalog of 20,000 sample products."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ THINGS = (
 
 
 def products() -> Iterator[Product]:
-    """One of each colour, material, size and kind."""
+    """Yield one product for each combination of colour, material, size and kind."""
     for number, (thing, colour, material, size) in enumerate(
         itertools.product(THINGS, COLOURS, MATERIALS, SIZES), 1
     ):

@@ -1,4 +1,4 @@
-"""Programs in the background: started, listened to, and ended whatever happens."""
+"""Run background processes, read their output and stop them reliably."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ END_S = 15.0
 
 
 class ProgramEnded(RuntimeError):
-    """A program ended that should go on. The message has its last lines."""
+    """A process exited unexpectedly. The message includes its last lines of output."""
 
 
 class Program:
-    """A running program, whose output is in a file."""
+    """A running process whose output is written to a file."""
 
     def __init__(self, name: str, process: Process, output: Path) -> None:
         self.name = name
@@ -27,19 +27,21 @@ class Program:
         self._output = output
 
     async def printed(self, pattern: str, count: int = 1) -> list[str]:
-        """Wait until a pattern was printed `count` times, and return what its group matched each time.
+        """Wait until `pattern` has appeared `count` times in the output, and return the matches.
 
-        Raises ProgramEnded when the program ends before.
+        Raises ProgramEnded if the process exits first.
         """
         while len(found := re.findall(pattern, self._output.read_text())) < count:
             if self._process.returncode is not None:
                 last_lines = "\n".join(self._output.read_text().splitlines()[-20:])
-                raise ProgramEnded(f"{self.name} ended with {self._process.returncode}:\n{last_lines}")
-            await asyncio.sleep(0.05)  # a file tells nobody that it has grown
+                raise ProgramEnded(
+                    f"{self.name} exited with status {self._process.returncode}:\n{last_lines}"
+                )
+            await asyncio.sleep(0.05)  # poll the file for new output
         return found
 
     async def end(self) -> None:
-        """Have it end in good order, or at once if that takes too long."""
+        """Stop the process gracefully, and kill it if that takes too long."""
         for signal in (self._process.terminate, self._process.kill):
             with contextlib.suppress(ProcessLookupError, TimeoutError):
                 signal()
@@ -51,7 +53,7 @@ class Program:
 async def running(
     name: str, command: Sequence[str], environment: Mapping[str, str], folder: Path
 ) -> AsyncIterator[Program]:
-    """Run a command from the project's folder; it is ended after the block."""
+    """Run a command in the project directory, and stop it when the block exits."""
     output = folder / f"{name}.log"
     with output.open("wb") as file:
         process = await asyncio.create_subprocess_exec(
@@ -61,7 +63,7 @@ async def running(
             stderr=STDOUT,
             cwd=PROJECT,
             env={**os.environ, **environment},
-            process_group=0,  # Ctrl-C is for this process, which ends the others in good order
+            process_group=0,  # only the parent receives Ctrl-C; it then stops the children gracefully
         )
     program = Program(name, process, output)
     try:

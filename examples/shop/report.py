@@ -1,4 +1,4 @@
-"""What the tour prints: its steps as a table, a trace as a tree, and a few metrics."""
+"""Print the results of the tour: its steps, a trace and some metrics."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from examples.shop.traces import Span
 
 
 def print_steps(console: Console, steps: Sequence[Step]) -> None:
-    """A row for each step."""
-    table = Table("who", "does", "what comes of it", "")
+    """Print a table with one row per step."""
+    table = Table("actor", "action", "result", "")
     for step in steps:
         table.add_row(step.who, step.what, step.outcome, "ok" if step.is_right else "[red]WRONG")
     console.print(table)
 
 
 def print_trace(console: Console, spans: Sequence[Span]) -> None:
-    """A trace, each span under the one that caused it."""
+    """Print a trace as a tree of spans."""
     trees: dict[str | None, Tree] = {}
     for span in spans:
         took_ms = (span.ended_at - span.began_at).total_seconds() * 1000
@@ -35,7 +35,7 @@ def print_trace(console: Console, spans: Sequence[Span]) -> None:
 
 
 def print_metrics(console: Console, calls: Sequence[MethodCalls]) -> None:
-    """A row for each method and way to end."""
+    """Print a table with one row per method and status."""
     table = Table("method", "status", "calls", "mean ms")
     for each in calls:
         table.add_row(each.method, each.status, str(each.count), f"{each.mean_ms:.1f}")

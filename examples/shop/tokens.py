@@ -1,6 +1,6 @@
-"""The tokens of users who are logged in. The website signs them; services check them with its public key.
+"""Access tokens. The web application signs them, and the services verify them with its public key.
 
-Where there is a login service already, its tokens take the place of these.
+If you already have an identity provider, use its tokens instead.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ VALID_S = 3600
 
 
 def make_keys(folder: Path) -> None:
-    """Write a new pair of keys: ``login.key`` is the website's, ``login.pub`` for everybody."""
+    """Write a new key pair: the private ``login.key`` for the web application, and the public ``login.pub``."""
     key = Ed25519PrivateKey.generate()
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
@@ -32,7 +32,7 @@ def make_keys(folder: Path) -> None:
 
 
 def sign_token(private_key: str, name: str, roles: Sequence[str]) -> str:
-    """A token that says who this is, for an hour."""
+    """Return a signed token with the user's name and roles, valid for one hour."""
     claims = {
         "sub": name,
         "roles": [*roles],
@@ -44,5 +44,5 @@ def sign_token(private_key: str, name: str, roles: Sequence[str]) -> str:
 
 
 def known_tokens(folder: Path) -> JwtTokens:
-    """How a service knows who calls."""
+    """Return the authenticator that services use to verify tokens."""
     return JwtTokens(folder / "login.pub", algorithms=[ALGORITHM], issuer=ISSUER, audience=AUDIENCE)

@@ -1,6 +1,6 @@
-"""Traces without a collector: each process writes its spans into a file of its own, and the tour reads them all.
+"""Tracing without a collector. Each process writes its spans to its own file, and the tour reads all the files.
 
-In production a `BatchSpanProcessor` with an exporter for OTLP takes the place of the two classes used here.
+In production, use a `BatchSpanProcessor` with an OTLP exporter instead.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProces
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """A part of a trace: something that one process did, and for how long."""
+    """A timed operation in one process, as part of a trace."""
 
     name: str
     trace_id: str
@@ -36,7 +36,7 @@ class Span:
 
 
 def write_traces(service: str, folder: Path) -> None:
-    """Have this process write each span to a file in the folder, as a line, as soon as it ends."""
+    """Configure this process to write each finished span as one line to a file in `folder`."""
     pid = os.getpid()
     file = (folder / f"{service}-{pid}.spans").open("a")
     exporter = ConsoleSpanExporter(out=file, formatter=lambda span: f"{span.to_json(indent=None)}\n")
@@ -46,19 +46,19 @@ def write_traces(service: str, folder: Path) -> None:
 
 
 def read_spans(folder: Path) -> list[Span]:
-    """What all processes have written so far, the earliest first."""
+    """Return the spans of all processes, ordered by start time."""
     spans = [read_span(line) for path in folder.glob("*.spans") for line in path.read_text().splitlines()]
     return sorted(spans, key=lambda span: span.began_at)
 
 
 def trace_of(request_id: str, spans: Sequence[Span]) -> list[Span]:
-    """Those of one request to the website."""
+    """Return the spans that belong to one HTTP request."""
     (trace_id,) = [span.trace_id for span in spans if span.attributes.get("request_id") == request_id]
     return [span for span in spans if span.trace_id == trace_id]
 
 
 def read_span(line: str) -> Span:
-    """A span as the exporter writes it."""
+    """Parse a line written by the exporter."""
     span = json.loads(line)
     resource = span["resource"]["attributes"]
     return Span(

@@ -1,4 +1,4 @@
-"""The website: HTTP in front of the services, with one client for as long as it runs."""
+"""The web application: an HTTP gateway to the services that uses one client for its whole lifetime."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ router = APIRouter()
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Services:
-    """Stubs for one HTTP request: their calls carry its id and the login of who sent it."""
+    """Stubs for one HTTP request. Their calls carry the request ID and the user's token."""
 
     catalog: Catalog
     cart: Cart
@@ -88,31 +88,31 @@ def login(
 
 @router.get("/products")
 async def search(shop: Shop, text: ShortText = "", limit: Limit = 20) -> list[Product]:
-    """Find products by words of their names."""
+    """Search for products by name."""
     return await shop.catalog.search(text, limit)
 
 
 @router.put("/products/{sku}/price")
 async def set_price(shop: Shop, sku: str, price_cents: Annotated[Cents, Body(embed=True)]) -> Product:
-    """Change a price. For staff."""
+    """Change a price. Requires the staff role."""
     return await shop.catalog.set_price(sku, price_cents)
 
 
 @router.get("/cart")
 async def cart(shop: Shop) -> list[Line]:
-    """See what is in the cart."""
+    """Return the contents of the cart."""
     return await shop.cart.contents()
 
 
 @router.put("/cart/{sku}")
 async def put_in_cart(shop: Shop, sku: str, quantity: Annotated[Quantity, Body(embed=True)]) -> list[Line]:
-    """Set how many of a product are in the cart; 0 takes it out."""
+    """Set the quantity of a product in the cart. A quantity of 0 removes it."""
     return await shop.cart.put(sku, quantity)
 
 
 @router.post("/orders")
 async def place_order(shop: Shop) -> Order:
-    """Order what is in the cart."""
+    """Place an order for the contents of the cart."""
     return await shop.cart.place_order()
 
 
@@ -123,7 +123,7 @@ async def pay(shop: Shop, order_id: str, card: Annotated[ShortText, Body(embed=T
 
 
 async def name_request(request: Request, call_next: Callable[[Request], Awaitable[Response]]) -> Response:
-    """Give each request an id, which goes with the calls that are made for it, into logs and traces."""
+    """Assign each request an ID, which is passed to the services and appears in their logs and traces."""
     request.state.request_id = request_id = uuid.uuid4().hex
     trace.get_current_span().set_attribute("request_id", request_id)
     response = await call_next(request)
@@ -132,7 +132,7 @@ async def name_request(request: Request, call_next: Callable[[Request], Awaitabl
 
 
 async def answer_declared(request: Request, error: rpcfw.ServiceError) -> Response:
-    """A declared error of a service, as JSON."""
+    """Convert a declared service error to a JSON response."""
     return JSONResponse({"error": type(error).__name__, **vars(error)}, STATUS_OF_ERROR.get(type(error), 500))
 
 
@@ -142,7 +142,7 @@ async def answer_undeclared(request: Request, error: rpcfw.RpcError) -> Response
 
 
 def website(client: rpcfw.Client, accounts: Accounts, private_key: str) -> FastAPI:
-    """The application. It closes the client when it ends."""
+    """Create the application. It closes the client on shutdown."""
 
     @contextlib.asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
@@ -159,7 +159,7 @@ def website(client: rpcfw.Client, accounts: Accounts, private_key: str) -> FastA
 
 
 def create() -> FastAPI:
-    """What ``uvicorn --factory examples.shop.website:create`` runs."""
+    """Create the application for ``uvicorn --factory examples.shop.website:create``."""
     settings = ServiceSettings.from_environment()
     write_traces("website", settings.folder)
     private_key = (settings.folder / "login.key").read_text()

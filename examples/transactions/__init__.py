@@ -1,35 +1,36 @@
-"""Distributed transactions: one shop, in which an order changes three databases, and schemes that keep them together.
+"""Distributed transactions, shown with a shop in which each order changes three databases.
 
-| where | what |
+| Module | Purpose |
 |---|---|
-| `context` | the block of a transaction, and the middleware that makes its calls branches |
-| `machine` | a transaction as a state machine: events in, states and messages out |
-| `coordinator`, `log` | the service around it, and its disk |
-| `active_transactions`, `messenger` | what it writes to the log, and only then tells the branches |
-| `replica`, `replicated_log`, `lease` | one of several coordinators: they keep a log by Raft, or share a database |
-| `participant` | a service's side: local transactions that are parts of branches, and what the coordinator tells them |
-| `guard` | a table that lets each action of a branch take effect once, and never after it was undone |
-| `pruning` | forgets rows of that table when nothing can need them |
-| `fence` | the latest epoch of each log, so that a coordinator that was replaced is refused |
-| `redo` | the planned changes of branches, on disk with their locks until the outcome is known |
-| `peers`, `termination` | how participants of three-phase commit end a transaction without its coordinator |
-| `database` | a function in a local transaction, on SQLite, PostgreSQL or MariaDB; transactions kept prepared |
-| `emulated_xa` | the same promise where a database does not prepare transactions |
-| `statements`, `catalog`, `recorder` | what SQL changes, and which rows it needs for itself |
-| `undo` | rows as they were before, on disk until the outcome is known |
-| `row_locks` | locks on rows, kept by the coordinator |
-| `scheme`, `schemes` | what a scheme is; the schemes, one module each |
-| `messages` | reliable messages, for services that do without a coordinator |
-| `shop` | orders, stock and accounts, in each scheme |
+| `context` | the transaction block, and the middleware that turns its calls into branches |
+| `machine` | the transaction state machine, which maps events to states and messages |
+| `coordinator`, `log` | the coordinator service and its durable log |
+| `active_transactions`, `messenger` | logging state changes, then notifying the branches |
+| `replica`, `replicated_log`, `lease` | coordinator failover, using a Raft log or a shared database |
+| `participant` | running branches as local transactions and applying the coordinator's decisions |
+| `guard` | a table that applies each branch action at most once, and never after a rollback |
+| `pruning` | deleting guard rows that are no longer needed |
+| `fence` | the latest epoch of each log, used to reject a replaced coordinator |
+| `redo` | planned changes and their locks, stored until the outcome is known |
+| `peers`, `termination` | the termination protocol of three-phase commit, used when the coordinator is down |
+| `database` | local and prepared transactions on SQLite, PostgreSQL and MariaDB |
+| `emulated_xa` | emulation of prepared transactions for databases that lack them |
+| `statements`, `catalog`, `recorder` | finding the rows that an SQL statement changes and must lock |
+| `undo` | previous row values, stored until the outcome is known |
+| `row_locks` | row locks held by the coordinator |
+| `scheme`, `schemes` | the base class of the transaction schemes, and one module per scheme |
+| `messages` | reliable messaging for services that do not use a coordinator |
+| `shop` | the order, stock and account services in each scheme |
 
-A scheme is a class derived from `scheme.Scheme`, and the decorator of its methods:
+A scheme consists of a `scheme.Scheme` subclass and a decorator for service methods:
 
-- `step` and `messages` are the coordinator's part, without I/O. `step` gives the state after an event: `machine.tell`
-  begins a new round of messages, and `machine.follow` has the answer to all events that decide nothing.
-- `run` is given the function that a method, called as a branch, wants to run in its database. By default it commits
-  that at once, and guards it. Others write records for an undo beside it, or hold the transaction open.
-- `act` does at a participant what the coordinator has told the branch. It may come twice, and before the call itself;
-  `scheme.follow_up` calls a method of the service with regard to both.
+- `step` and `messages` run on the coordinator and perform no I/O. `step` returns the state after an event.
+  `machine.tell` starts a new round of messages, and `machine.follow` handles all events that decide nothing.
+- `run` receives the database function of a method that was called as a branch. By default it guards the function
+  and commits immediately. Other schemes also write undo records, or keep the transaction open.
+- `act` applies the coordinator's instruction on a participant. It may be called twice, or before the original call
+  arrives. `scheme.follow_up` calls a service method and handles both cases.
 
-Write the shop in it, and add both to `shop.servers.SCHEMES`: the tests and the simulation take them from there.
+To add a scheme, implement the shop with it and add both to `shop.servers.SCHEMES`, which the tests and the simulation
+read.
 """

@@ -73,7 +73,7 @@ async def test_no_server_process_is_left_when_the_demo_is_cancelled_even_if_one_
         await demo
     assert len(pids) == 2
     assert not any(is_alive(pid) for pid in pids)
-    with pytest.raises(ServerFailed, match="ended with 0"):
+    with pytest.raises(ServerFailed, match="exited with status 0"):
         await stopped[0].check()
 
 
@@ -85,7 +85,7 @@ async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting
         server.kill()
         await server.gone()
         with pytest.raises(
-            ServerFailed, match=rf"server a \(pid {server.pid}\) ended with -9.*\n +serving at tcp:"
+            ServerFailed, match=rf"server a \(pid {server.pid}\) exited with status -9.*\n +serving at tcp:"
         ):
             await server.check()
 
@@ -141,14 +141,14 @@ async def test_where_multicast_does_not_work_the_demo_says_so_and_starts_a_regis
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def none(_: str) -> str:
-        return "nothing was heard in 3 s"
+        return "no response within 3 s"
 
     real = discovery.problem_of
     monkeypatch.setattr(discovery, "problem_of", none)
     async with meeting_place() as found:
         assert found.url.startswith(OWN)
         assert "multicast DNS does not work" in found.why
-        assert "nothing was heard in 3 s" in found.why
+        assert "no response within 3 s" in found.why
         assert await real(found.url) == "", "and what is told there is heard"
 
 
@@ -248,10 +248,10 @@ async def test_the_demo_loses_no_call_and_prints_its_tables() -> None:
     live, tables = said.split("[4/4]")
     for event in (
         "b at tcp://127.0.0.1:.*: down: no heartbeat for",
-        "server b answers calls again",
+        "server b is serving calls again",
         "c at tcp://127.0.0.1:.*: breaker: closed -> open",
         "c at tcp://127.0.0.1:.*: breaker: half-open -> closed",
-        *(f"server {node} has left and ended; it is started again" for node in "abcd"),
+        *(f"server {node} has shut down; restarting it" for node in "abcd"),
         "SIGKILL to server [abcd]",
     ):
         assert len(re.findall(event, live)) >= 1, (event, said)

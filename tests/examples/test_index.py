@@ -318,11 +318,11 @@ def test_a_query_is_narrowed_and_widened_by_terms() -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("", "the query '' is empty; give at least one word"),
-        ("  ", "the query '  ' is empty; give at least one word"),
-        ('say "async def', "opens a quote that it does not close; add a closing quote"),
-        ("a + b", "has a piece without a word: +; leave it out"),
-        ('a ""', 'has a piece without a word: ""; leave it out'),
+        ("", "the query '' is empty; provide at least one word"),
+        ("  ", "the query '  ' is empty; provide at least one word"),
+        ('say "async def', "has an unclosed quote; add a closing quote"),
+        ("a + b", "has a term that contains no word: +; remove it"),
+        ('a ""', 'has a term that contains no word: ""; remove it'),
     ],
 )
 def test_a_query_that_cannot_be_read_says_what_is_wrong_and_how_to_mend_it(text: str, problem: str) -> None:

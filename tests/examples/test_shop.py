@@ -38,7 +38,7 @@ async def test_the_tour_goes_well_and_sigterm_ends_all_processes():
     assert shop.stdout is not None
     try:
         printed = ""
-        while "See the services" not in printed:
+        while "List the services" not in printed:
             line = await shop.stdout.readline()
             assert line, printed
             printed += line.decode()
