@@ -1,1 +1,1 @@
-"""Consensus on rpcfw: each protocol is a package of its own, and what is built on it stands beside it."""
+"""Consensus protocols on rpcfw, and applications built on them. Each is a separate package."""

@@ -1,5 +1,5 @@
-"""Levels of consistency, CAP, BASE and cache penetration: lessons that run on simulated hosts and check themselves.
+"""Self-checking lessons on consistency levels, CAP, BASE and cache penetration, run on simulated hosts.
 
-`copies` has the service that the first five share, and each other module is a lesson, to be read from top to bottom.
-Its `play` shows what goes wrong and what cures that. ``python -m examples.consistency`` lists them.
+Each lesson is a module whose `play` function shows a problem and its solution. The first five share the service in
+`copies`. Run ``python -m examples.consistency`` to list them.
 """

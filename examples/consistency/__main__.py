@@ -1,4 +1,4 @@
-"""Lessons on consistency. Without a NAME: what there is."""
+"""Run lessons on consistency. Without a NAME, list the lessons."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES = ["strong", "eventual", "read-your-writes", "monotonic-reads", "causal", 
 
 
 def main() -> int:
-    """Returns 1 if a lesson does not show what it says."""
+    """Run the selected lessons. Return 1 if one of their checks fails."""
     parser = argparse.ArgumentParser(prog="python -m examples.consistency", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)} or all")
     names = parser.parse_args().names
@@ -36,12 +36,12 @@ def main() -> int:
 
 
 def lesson(name: str) -> ModuleType:
-    """The module of that lesson."""
+    """Import the module of a lesson."""
     return importlib.import_module(f"examples.consistency.{name.replace('-', '_')}")
 
 
 def title(module: ModuleType) -> str:
-    """What it is about, in a sentence."""
+    """Return the first line of a lesson's docstring."""
     return (module.__doc__ or "").partition("\n")[0]
 
 

@@ -1,8 +1,8 @@
-"""BASE: basically available, soft state, eventually consistent; with the time that it takes.
+"""BASE: basically available, soft state, eventually consistent. This lesson measures the time to converge.
 
-Eight copies of the available cart of `cap`. Basically available: every call is answered, if not with the latest. Soft
-state: copies change though no user writes to them. Eventually consistent: after the last write all copies become the
-same, the sooner, the more often they talk to each other.
+It runs eight copies of the available cart from `cap`. Basically available means that every call succeeds, possibly with
+stale data. Soft state means that copies change without user writes. Eventually consistent means that all copies
+converge after the last write, and more frequent gossip makes that faster.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PRODUCTS = 16
 
 
 async def play(simulation: Simulation) -> None:
-    """Add products at random copies while some are cut off; then wait until all copies are the same."""
+    """Add products to random copies during a partition, then wait until all copies converge."""
     print(f"{PRODUCTS} products are added at {len(NAMES)} copies of a cart, three of which are cut off.\n")
     print("gossip every  calls answered  changes by gossip  all copies the same after")
     for port, every_s in enumerate((5.0, 1.0, 0.1), start=7001):

@@ -1,6 +1,6 @@
-"""A Bloom filter: a set in a few bits per member, which sometimes says yes in error and never no.
+"""A Bloom filter: a set that uses a few bits per member and has false positives but no false negatives.
 
-After Bloom, "Space/time trade-offs in hash coding with allowable errors" (1970), with the double hashing of Kirsch
+Based on Bloom, "Space/time trade-offs in hash coding with allowable errors" (1970), with the double hashing of Kirsch
 and Mitzenmacher, "Less hashing, same performance" (2006).
 """
 
@@ -12,13 +12,13 @@ from collections.abc import Iterator
 
 
 class BloomFilter:
-    """What was added is in it. So is, in error, about one in ``1 / false_positives`` of all else.
+    """A probabilistic set of strings.
 
-    Nothing can be taken out. With more members than planned there are more errors.
+    Members cannot be removed. Adding more members than planned increases the false positive rate.
 
     Args:
-        members: how many there will be.
-        false_positives: the share of errors at that size, between 0 and 1.
+        members: the expected number of members.
+        false_positives: the false positive rate at that size, between 0 and 1.
     """
 
     def __init__(self, members: int, false_positives: float = 0.01) -> None:
@@ -29,11 +29,11 @@ class BloomFilter:
         self._bits = bytearray(-(-self._size // 8))
 
     def __len__(self) -> int:
-        """Its size in bytes."""
+        """Return the size of the filter in bytes."""
         return len(self._bits)
 
     def add(self, member: str) -> None:
-        """Put it in."""
+        """Add a member."""
         for bit in self._bits_of(member):
             self._bits[bit // 8] |= 1 << bit % 8
 

@@ -1,13 +1,13 @@
-"""Cache penetration: calls for ids that do not exist get past the cache, and each of them is a query.
+"""Cache penetration: every request for an ID that does not exist bypasses the cache and queries the database.
 
-There is nothing to cache for such an id, so asking for many, by mistake or on purpose, overloads the database.
-Two cures:
+There is nothing to cache for such an ID, so many of these requests can overload the database, whether by accident or on
+purpose. There are two solutions:
 
-- Null caching keeps "there is none", for a time. Calls for the same id are answered from the cache. Calls for ever
-  different ids are not, and they push the products out of it.
-- A Bloom filter knows which ids exist, and answers for nearly all others. It must be told of each new product.
+- Null caching stores the absence of a product for a limited time. It handles repeated requests for the same ID.
+  It does not help with many different IDs, which also evict real products from the cache.
+- A Bloom filter holds the existing IDs and rejects nearly all others. Each new product must be added to it.
 
-And a neighbour, the stampede: many callers miss the same product at the same time. One query serves them all.
+A related problem is the cache stampede, in which many callers miss the same product at once. They can share one query.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from rpcfw.testing import Simulation
 
 PRODUCTS = 50
 ROOM = 100
-"""Entries that fit into a cache."""
+"""The capacity of the cache."""
 SAMPLE = 10_000
 PRODUCT_S = 3600.0
 """How long a cache keeps a product."""
 
 
 class Database:
-    """Finds products in 50 ms, and counts how often it is asked."""
+    """A simulated database that takes 50 ms per query and counts its queries."""
 
     def __init__(self) -> None:
         self.products = {str(number): f"product {number}" for number in range(PRODUCTS)}
         self.queries = 0
 
     async def find(self, product_id: str) -> str | None:
-        """The name of a product, or None if there is none."""
+        """Return the name of a product, or None if it does not exist."""
         self.queries += 1
         await asyncio.sleep(0.05)
         return self.products.get(product_id)
@@ -43,12 +43,12 @@ class Database:
 
 @rpcfw.service("examples.Catalog")
 class Catalog:
-    """Products, from a cache or else from the database.
+    """A product catalog with a cache in front of the database.
 
     Args:
-        database: has all of them.
-        null_s: how long "there is none" is kept; 0 for not at all.
-        known: the ids that exist, if it is to look there first.
+        database: the database that contains all products.
+        null_s: how long to cache the absence of a product, or 0 to disable null caching.
+        known: an optional filter of the existing IDs, which is checked first.
         joins: whether callers that miss the same product share one query.
     """
 
@@ -64,7 +64,7 @@ class Catalog:
 
     @rpcfw.idempotent
     async def find(self, product_id: str) -> str | None:
-        """The name of a product, or None if there is none."""
+        """Return the name of a product, or None if it does not exist."""
         if self._known is not None and product_id not in self._known:
             return None
         now = asyncio.get_running_loop().time()
@@ -81,14 +81,14 @@ class Catalog:
     async def _join(self, product_id: str) -> str | None:
         query = self._queries.get(product_id)
         if query is None:
-            with rpcfw.detached():  # the first caller's deadline must not end the query of all
+            with rpcfw.detached():  # the first caller's deadline must not cancel the shared query
                 query = self._queries[product_id] = asyncio.create_task(self.database.find(product_id))
             query.add_done_callback(lambda _: self._queries.pop(product_id))
         return await asyncio.shield(query)
 
 
 async def play(simulation: Simulation) -> None:
-    """Ask catalogs with and without a cure for the same ids, and count the queries."""
+    """Send the same requests to catalogs with each kind of protection, and count the database queries."""
     products = [str(number) for number in range(PRODUCTS)]
     known = BloomFilter(PRODUCTS)
     for product_id in products:
@@ -98,9 +98,9 @@ async def play(simulation: Simulation) -> None:
     plain = await count(Catalog(Database()), products)
     nulls = await count(Catalog(Database(), null_s=60.0), products)
     bloom = await count(Catalog(Database(), known=known), products)
-    for name, counts in (("no cure", plain), ("null caching", nulls), ("Bloom filter", bloom)):
+    for name, counts in (("unprotected", plain), ("null caching", nulls), ("Bloom filter", bloom)):
         print(f"{name:12}  {counts[0]:15}  {counts[1]:23}  {counts[2]:15}  {counts[3]:18}")
-    expect(plain == [50, 100, 100, 0], "without a cure each call for a missing id is a query")
+    expect(plain == [50, 100, 100, 0], "without protection, each call for a missing id is a query")
     expect(nulls[1] == 1, "null caching answers for an id that was asked for before")
     expect(nulls[3] == 50, "different ids push the products out of a cache that keeps nulls")
     expect(bloom[1] + bloom[2] < 10 and bloom[3] == 0, "a Bloom filter lets few missing ids through")
@@ -118,10 +118,12 @@ async def play(simulation: Simulation) -> None:
     catalog = Catalog(Database(), null_s=60.0)
     await catalog.find("new")
     catalog.database.products["new"] = "new product"
-    while await catalog.find("new") is None:  # noqa: ASYNC110  # as users do
+    while await catalog.find("new") is None:  # noqa: ASYNC110  # poll, as a user would
         await asyncio.sleep(1.0)
     waited_s = simulation.elapsed_s - began
-    print(f"With null caching a new product that was asked for too early is found after {waited_s:.0f} s.")
+    print(
+        f"With null caching, a product that was requested before it existed is found after {waited_s:.0f} s."
+    )
     expect(60 <= waited_s < 62, "a null expires")
 
     print("\n100 callers miss the same product at the same time:")
@@ -129,13 +131,13 @@ async def play(simulation: Simulation) -> None:
         catalog = Catalog(Database(), joins=joins)
         await asyncio.gather(*(catalog.find("1") for _ in range(100)))
         print(
-            f"{catalog.database.queries:3} queries {'if they wait for the one under way' if joins else 'by default'}"
+            f"{catalog.database.queries:3} queries {'if they share the query in progress' if joins else 'by default'}"
         )
         expect(catalog.database.queries == (1 if joins else 100), "callers that join a query make none")
 
 
 async def count(catalog: Catalog, products: list[str]) -> list[int]:
-    """Queries that calls take: for products, for one missing id, for many, and for the products again."""
+    """Count the queries for four workloads: all products, one missing ID, many missing IDs, all products again."""
     counts = []
     async with (
         rpcfw.serve(catalog) as server,

@@ -1,12 +1,12 @@
-"""CAP: while copies cannot reach each other, a service is either consistent or available.
+"""CAP: during a network partition, a service can be either consistent or available.
 
-A shopping cart has three copies, and one is cut off. The consistent form (CP) refuses to answer there, since it
-cannot know what the others do. The available form (AP) answers with what it has, and the copies merge when they meet
-again.
+A shopping cart has three copies, and one is partitioned from the others. The consistent variant (CP) rejects calls on
+that copy, because it cannot know about the others' writes. The available variant (AP) answers from local data, and the
+copies merge after the partition heals.
 
-CP asks a majority, after Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems" (1995). AP
-gossips, after Demers et al., "Epidemic algorithms for replicated database maintenance" (1987). Products are never
-taken out of a cart, so copies can be merged in any order.
+CP uses majority quorums, as in Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems" (1995).
+AP uses gossip, as in Demers et al., "Epidemic algorithms for replicated database maintenance" (1987). Products are
+never removed from a cart, so copies can be merged in any order.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from examples.consistency.lesson import expect
 from rpcfw.testing import Host, Simulation
 
 CP, AP = 7001, 7002
-"""The ports of the two forms."""
+"""The ports of the two variants."""
 
 
 @rpcfw.service("examples.Cart")
 class Cart(Protocol):
-    """What users call. Both forms have it."""
+    """The user-facing interface of both variants."""
 
     @rpcfw.idempotent
     async def add(self, product: str) -> None:
-        """Put a product in."""
+        """Add a product to the cart."""
 
     @rpcfw.idempotent
     async def show(self) -> list[str]:
-        """What is in it."""
+        """Return the contents of the cart."""
         ...
 
 
 @rpcfw.service("examples.CartCopy")
 class CartCopy:
-    """One copy, as the others see it."""
+    """One copy of the cart, and the service that the other copies call."""
 
     def __init__(self) -> None:
         self.products: list[str] = []
@@ -49,7 +49,7 @@ class CartCopy:
 
     @rpcfw.method(idempotent=True, timeout_s=0.5)
     async def merge(self, products: list[str]) -> list[str]:
-        """Take over what is missing here, and say what there is now."""
+        """Add the missing products and return the merged contents."""
         missing = [product for product in products if product not in self.products]
         self.products += missing
         self.merges += bool(missing)
@@ -57,7 +57,7 @@ class CartCopy:
 
 
 async def merged(copy: CartCopy, products: list[str]) -> list[str] | None:
-    """What a copy has after merging, or None if it does not answer."""
+    """Merge products into a copy. Return its contents, or None if it does not respond."""
     try:
         return await copy.merge(products)
     except rpcfw.RpcError:
@@ -65,18 +65,18 @@ async def merged(copy: CartCopy, products: list[str]) -> list[str] | None:
 
 
 class ConsistentCart(Cart):
-    """Asks a majority. Any two majorities share a copy, so each call sees what was added before."""
+    """A cart that uses majority quorums. Any two majorities overlap, so each call sees all earlier additions."""
 
     def __init__(self, copy: CartCopy, others: Sequence[CartCopy]) -> None:
         self._copies = [copy, *others]
 
     async def add(self, product: str) -> None:
-        """Put a product in. Without a majority it is refused, and no copy keeps it."""
+        """Add a product. Without a majority, the call fails before any copy stores it."""
         await self._merge([])
         await self._merge([product])
 
     async def show(self) -> list[str]:
-        """What is in it. A majority is told, so that nobody sees less afterwards."""
+        """Return the contents, after writing them back to a majority so that later reads cannot see less."""
         return await self._merge(await self._merge([]))
 
     async def _merge(self, products: list[str]) -> list[str]:
@@ -94,22 +94,22 @@ class ConsistentCart(Cart):
 
 
 class AvailableCart(Cart):
-    """Answers from its own copy, which hears of the others' products by gossip."""
+    """A cart that answers from its local copy and learns about other copies through gossip."""
 
     def __init__(self, copy: CartCopy, others: Sequence[CartCopy]) -> None:
         self._copy = copy
         self._others = others
 
     async def add(self, product: str) -> None:
-        """Put a product in."""
+        """Add a product to the local copy."""
         await self._copy.merge([product])
 
     async def show(self) -> list[str]:
-        """What is in it, as far as this copy has heard."""
+        """Return the contents of the local copy."""
         return self._copy.products
 
     async def gossip(self, rng: random.Random, every_s: float) -> None:
-        """Merge with a copy drawn at random, again and again."""
+        """Periodically merge with a random other copy."""
         while True:
             await asyncio.sleep(every_s * rng.uniform(0.5, 1.5))
             theirs = await merged(rng.choice(self._others), self._copy.products)
@@ -119,7 +119,7 @@ class AvailableCart(Cart):
 def start(
     simulation: Simulation, names: Sequence[str], port: int, gossip_s: float | None = None
 ) -> dict[str, CartCopy]:
-    """Start a copy on each host, of the consistent form or, with an interval for its gossip, of the available one."""
+    """Start a copy on each host. Use the available variant if `gossip_s` is set, otherwise the consistent one."""
     copies = {name: CartCopy() for name in names}
 
     async def serve(host: Host) -> None:
@@ -143,7 +143,7 @@ def start(
 
 
 async def answer(call: Awaitable[list[str] | None]) -> str:
-    """What a user is told."""
+    """Format the result of a call."""
     try:
         products = await call
     except rpcfw.RpcError as error:
@@ -152,7 +152,7 @@ async def answer(call: Awaitable[list[str] | None]) -> str:
 
 
 async def play(simulation: Simulation) -> None:
-    """Ask both forms the same, with and without copy a."""
+    """Send the same calls to both variants before, during and after a partition of copy a."""
     start(simulation, "abc", CP)
     start(simulation, "abc", AP, gossip_s=0.2)
     await asyncio.sleep(1.0)
@@ -184,7 +184,7 @@ async def play(simulation: Simulation) -> None:
         expect(told["b shows"] == ["milk, tea", "milk, tea"], "both forms go on where the majority is")
         simulation.heal()
         await asyncio.sleep(5.0)
-        print("--- 5 s after it is back")
+        print("--- 5 s after the partition heals")
         await ask("a")
         await ask("b")
     expect(

@@ -1,10 +1,10 @@
-"""Causal consistency: anyone who sees an answer sees the question, too. Writes that are unrelated have no order.
+"""Causal consistency: anyone who sees an answer also sees the question. Unrelated writes are not ordered.
 
-Questions are kept in Paris and answers in Tokyo; Lima has a replica of each. News from Tokyo comes faster, so readers
-in Lima find an answer without its question. The cure: a write says which version its author had `seen`, and a replica
-shows it when that version is there, too.
+Questions are stored in Paris and answers in Tokyo, and Lima has a replica of each. Updates from Tokyo arrive faster, so
+readers in Lima can see an answer before its question. To prevent this, each write carries the version that its author
+had `seen`, and a replica holds it back until that version has arrived.
 
-The price: each write carries what it depends on, and a slow link from one place delays what was written in others.
+The cost is that each write carries its dependencies, and one slow link delays writes made elsewhere.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from rpcfw.testing import Simulation
 
 
 async def in_order(answers: Copy, tokyo: Copy) -> None:
-    """Follow Tokyo, and show no answer before what its author had seen."""
+    """Replicate from Tokyo, holding back each answer until the question it depends on has arrived."""
     async with rpcfw.connect(url("questions")) as client:
         await follow(answers, tokyo, ready=lambda note: client.stub(Copy).reach(note.after))
 
 
 async def play(simulation: Simulation) -> None:
-    """Ada asks, Ben answers and Carla reads; the second time Ben says what he had seen."""
+    """Ada asks, Ben answers and Carla reads. The second time, Ben sends the version that he has seen."""
     questions = (await start(simulation, {"questions": 2.0}, primary="paris"))["questions"]
     answers = (await start(simulation, {"answers": 0.1}, primary="tokyo", answers=in_order))["answers"]
 

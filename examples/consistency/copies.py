@@ -1,6 +1,6 @@
-"""What the lessons share: copies of notes on simulated hosts. The primary numbers all writes, the replicas follow late.
+"""A replicated store of notes that the lessons share. The primary numbers all writes, and the replicas lag behind.
 
-How late is a matter of the network between them, so `start` says how long it takes from the primary to each replica.
+The lag comes from the simulated network. Pass the latency from the primary to each replica to `start`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from rpcfw.testing import Conditions, Host, Simulation
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Note:
-    """A text under a name.
+    """A named text.
 
     Attributes:
-        version: which write it was; the first one is 1.
+        version: the sequence number of the write, starting at 1.
         after: the version that its author had seen.
     """
 
@@ -39,17 +39,17 @@ class Copy:
 
     @rpcfw.idempotent
     async def read(self, name: str) -> Note:
-        """What this copy has now, which at a replica may be old."""
+        """Return this copy's version of a note, which may be stale on a replica."""
         return self.notes.get(name, Note(name, "", 0))
 
     async def write(self, name: str, text: str) -> int:
-        """At the primary only. Returns the version."""
+        """Write a note and return its version. Only call this on the primary."""
         version = self.version + 1
         await self.add(Note(name, text, version, version_seen(rpcfw.current_call())))
         return version
 
     async def changes(self, after: int | None = None) -> AsyncIterator[Note]:
-        """All writes after this version and those to come; without one, only those to come."""
+        """Stream all writes after the given version, or only future writes if it is None."""
         after = self.version if after is None else after
         while True:
             for note in [note for note in self.log if note.version > after]:
@@ -59,18 +59,18 @@ class Copy:
 
     @rpcfw.idempotent
     async def reach(self, version: int) -> None:
-        """Returns when this copy has that version."""
+        """Wait until this copy has the given version."""
         async with self._grown:
             await self._grown.wait_for(lambda: self.version >= version)
 
     @property
     def version(self) -> int:
-        """Of the latest write that this copy has."""
+        """The version of the latest write in this copy."""
         return self.log[-1].version if self.log else 0
 
     @rpcfw.local
     async def add(self, note: Note) -> None:
-        """Make the next write visible here."""
+        """Apply the next write to this copy."""
         self.log.append(note)
         self.notes[note.name] = note
         async with self._grown:
@@ -78,17 +78,19 @@ class Copy:
 
 
 def version_seen(call: rpcfw.Call) -> int:
-    """The version that a caller has seen, from the metadata `seen`; 0 without it."""
+    """Return the version in the call's `seen` metadata, or 0 if there is none."""
     text = call.metadata.get("seen", "0")
     if not isinstance(text, str) or not text.isdecimal() or len(text) > 18:
-        raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, f"seen={text!r} is no version: send a number")
+        raise rpcfw.RpcError(
+            rpcfw.Code.INVALID_ARGUMENT, f"seen={text!r} is not a valid version: send a number"
+        )
     return int(text)
 
 
 async def follow(copy: Copy, primary: Copy, ready: Callable[[Note], Awaitable[None]] | None = None) -> None:
-    """Take over each write of the primary, in its order, and when it is `ready`.
+    """Apply the primary's writes in order, waiting for `ready` before each one.
 
-    After a lost link it goes on where it was.
+    After a connection failure, resume from the last applied version.
     """
     while True:
         try:
@@ -101,7 +103,7 @@ async def follow(copy: Copy, primary: Copy, ready: Callable[[Note], Awaitable[No
 
 
 def url(host: str) -> str:
-    """Where a host serves its copy."""
+    """Return the URL of a host's copy."""
     return f"tcp://{host}:7000"
 
 
@@ -116,14 +118,14 @@ async def start(
     middleware: Callable[[Copy], rpcfw.Middleware] | None = None,
     **following: Following,
 ) -> dict[str, Copy]:
-    """Start a primary and replicas. Returns the copies, to look at.
+    """Start a primary and its replicas, and return their copies for inspection.
 
     Args:
-        simulation: where.
-        delays_s: of the replicas, by name.
-        primary: its name.
-        middleware: stands before the methods of each copy.
-        following: how a replica of that name follows the primary, if not by `follow`.
+        simulation: the simulation to run them in.
+        delays_s: the latency from the primary to each replica, by name.
+        primary: the name of the primary.
+        middleware: a function that creates server middleware for each copy.
+        following: functions to use instead of `follow`, by replica name.
     """
     copies = {name: Copy() for name in (primary, *delays_s)}
 
@@ -140,5 +142,5 @@ async def start(
         if name in delays_s:
             simulation.network.set(primary, name, Conditions(latency_s=delays_s[name]), both=False)
         simulation.host(name, serve)
-    await asyncio.sleep(10 * max(delays_s.values()))  # until they follow
+    await asyncio.sleep(10 * max(delays_s.values()))  # let the replicas connect
     return copies

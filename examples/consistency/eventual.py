@@ -1,9 +1,9 @@
-"""Eventual consistency: some time after the last write all copies are the same. Until then any may be old.
+"""Eventual consistency: all copies converge some time after the last write. Until then, any copy may be stale.
 
-Even this takes some care. A replica that only hears of writes as they are made misses those made while it is cut off,
-and stays wrong for ever. The cure: it says which version it has, and gets all that came after that.
+Even this guarantee takes care. A replica that only receives live updates misses the writes made during a partition and
+never recovers. To prevent this, the replica sends its version and receives all later writes.
 
-The price: nobody says how old a copy may be, and the primary keeps its writes for replicas that come back.
+The cost is that staleness is unbounded, and the primary must keep its writes for replicas that reconnect.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rpcfw.testing import Simulation
 
 
 async def listen(copy: Copy, primary: Copy) -> None:
-    """Take over what is written from now on, as the listener of a broadcast does."""
+    """Apply only live updates, as a broadcast listener would."""
     while True:
         try:
             async for note in primary.changes():
@@ -27,9 +27,11 @@ async def listen(copy: Copy, primary: Copy) -> None:
 
 
 async def play(simulation: Simulation) -> None:
-    """Cut two replicas off for a minute, one of each kind."""
+    """Partition one replica of each kind for a minute."""
     copies = await start(simulation, {"listener": 0.1, "follower": 0.1}, listener=listen, follower=follow)
-    print("Two replicas are cut off for a minute. Meanwhile tea gets dearer, and sugar afterwards.\n")
+    print(
+        "Two replicas are cut off for a minute. The price of tea rises meanwhile, and that of sugar afterwards.\n"
+    )
     print("                   tea  sugar")
 
     def tell(when: str) -> None:

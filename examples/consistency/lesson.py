@@ -1,13 +1,13 @@
-"""How a lesson checks itself."""
+"""The assertion that lessons use to check their results."""
 
 from __future__ import annotations
 
 
 class NotKept(Exception):
-    """A run did not show what its lesson says."""
+    """A run did not produce the result that its lesson describes."""
 
 
 def expect(holds: bool, sentence: str) -> None:
-    """Raises NotKept with the sentence if it does not hold."""
+    """Raise NotKept with `sentence` as the message if `holds` is false."""
     if not holds:
         raise NotKept(sentence)

@@ -1,10 +1,10 @@
-"""Monotonic reads: anyone who has seen something never sees an older state afterwards.
+"""Monotonic reads: after seeing a state, a client never sees an older one.
 
-Two replicas are behind, one more than the other. A user who is sent to either of them in turn sees a score go up and
-down. The cure: all calls of a user go to the same replica, which the balancer finds by a hash of the user's name.
+Two replicas lag by different amounts. A user whose calls alternate between them sees a score go up and down. To prevent
+this, the balancer hashes the user's name and sends all of that user's calls to the same replica.
 
-The price: when that replica is gone, the user moves to another, which may be further behind. Where that matters, send
-the version seen, as in `read_your_writes`.
+If that replica fails, the user moves to another one, which may be further behind. If that matters, send the last
+version seen, as in `read_your_writes`.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ PINNED = ConsistentHash(by_metadata("user"))
 
 
 async def play(simulation: Simulation) -> None:
-    """Read a score that only grows, ten times."""
+    """Read an increasing score ten times with each balancer."""
     await start(simulation, {"near": 0.1, "far": 2.0})
     simulation.host("stadium").call(score)
     await asyncio.sleep(10.0)
     print("A score goes up by one ten times a second. Ada reads it ten times.\n")
     for name, balancer, is_promised in (("any replica", RoundRobin(), False), ("her replica", PINNED, True)):
         async with rpcfw.connect(url("near"), url("far"), balancer=balancer) as client:
-            await client.ready(Copy, nodes=2)  # until both are connected, calls go to the one that is
+            await client.ready(Copy, nodes=2)  # otherwise all calls go to the first replica that connects
             replicas = rpcfw.with_options(client.stub(Copy), metadata={"user": "ada"})
             seen = []
             for _ in range(10):
@@ -43,7 +43,7 @@ async def play(simulation: Simulation) -> None:
 
 
 async def score() -> None:
-    """Let the score grow."""
+    """Increment the score ten times a second."""
     async with rpcfw.connect(url("primary")) as client:
         for number in itertools.count():
             await client.stub(Copy).write("score", str(number))

@@ -1,10 +1,10 @@
-"""Read your writes: anyone who has written something finds it in all later reads.
+"""Read your writes: a client always sees its own earlier writes.
 
-A website writes to the primary and reads from a replica, so a user who saves a new name and loads the page again may
-find the old one. The cure: a write returns its version, the browser sends that with each request as `seen`, and a
-replica waits with its answer until it has that version. `Propagate` hands `seen` on from the website to the replica.
+A web application writes to the primary and reads from a replica, so a user who saves a new name and reloads the page
+may see the old one. To prevent this, a write returns its version, and the browser sends it as `seen` with each request.
+`Propagate` forwards `seen` to the replica, which waits for that version before it replies.
 
-The price: a read that comes early waits as long as the replica is behind.
+The cost is that an early read waits until the replica has caught up.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rpcfw.testing import Simulation
 
 @rpcfw.service("examples.Website")
 class Website:
-    """What browsers talk to. Nothing here knows of versions seen."""
+    """The web application. It does not need to handle `seen` itself."""
 
     def __init__(self, primary: Copy, replica: Copy) -> None:
         self._primary = primary
@@ -31,12 +31,12 @@ class Website:
         return await self._primary.write("name", name)
 
     async def page(self) -> str:
-        """The user's name, as the page shows it."""
+        """Return the user's name from the replica."""
         return (await self._replica.read("name")).text
 
 
 def wait_for_seen(copy: Copy) -> rpcfw.Middleware:
-    """Let a copy answer a call when it has the version that the caller has seen."""
+    """Return middleware that delays a call until the copy has the version that the caller has seen."""
 
     def middleware(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def wait(call: rpcfw.Call) -> Any:

@@ -1,9 +1,9 @@
-"""Strong consistency: each read gives the latest write, no matter who made it, as if there were one copy.
+"""Strong consistency: every read returns the latest write from any client, as if there were only one copy.
 
-Reads at a replica may be old. The cure: read where the writes are made, at the primary. Three clients read and write
-at random, and a checker says whether what they saw is linearizable, that is, whether one copy could have answered so.
+Reads from a replica may be stale, so read from the primary instead. Three clients read and write at random, and a
+checker tests whether their history is linearizable, meaning that a single copy could have produced it.
 
-The price: every read goes to the primary, however far that is, and there is none while it cannot be reached.
+The cost is that every read goes to the primary, however far away it is, and reads fail while it is unreachable.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ READ_AT = "primary"
 
 
 async def use(simulation: Simulation, client: str, read_at: str, history: History) -> None:
-    """One client: it writes at the primary, reads at this copy, and notes what it saw."""
+    """Run a client that writes to the primary, reads from `read_at` and records the results in `history`."""
     price = f"price, read at the {read_at}"
     async with rpcfw.connect(url("primary")) as primary, rpcfw.connect(url(read_at)) as copy:
         for number in range(20):
@@ -35,7 +35,7 @@ async def use(simulation: Simulation, client: str, read_at: str, history: Histor
 
 
 async def play(simulation: Simulation) -> None:
-    """Three clients, once with reads at a replica and once at the primary."""
+    """Run three clients that read from a replica, then three that read from the primary."""
     await start(simulation, {"replica": 1.0})
     simulation.network.set("test", "primary", Conditions(latency_s=0.04))
     print("Three clients read and write a price. The replica is near, the primary is 80 ms away.\n")

@@ -1,1 +1,1 @@
-"""Replication on rpcfw: master and slaves, active-active, shards. Each is a package of its own."""
+"""Replication on rpcfw: master-slave, active-active and sharding. Each is a separate package."""

@@ -1,21 +1,21 @@
-"""Options for calls between servers: a dead peer is given up after a second, and one that is back is called at once."""
+"""Connection options for calls between servers, tuned to detect failures and recoveries within about a second."""
 
 from __future__ import annotations
 
 import rpcfw
 
 ANSWER_S = 1.0
-"""A server that takes longer is taken for dead."""
+"""A server that takes longer than this to respond is presumed dead."""
 OPTIONS = rpcfw.ConnectionOptions(
-    attempt_s=0.3,  # a host without power refuses no connection
-    first_backoff_s=0.05,  # a server that comes back is needed at once
+    attempt_s=0.3,  # connections to a powered-off host hang instead of being refused
+    first_backoff_s=0.05,  # reconnect quickly when a server recovers
     max_backoff_s=0.2,
-    keepalive_s=1.0,  # a connection to a server that was restarted is no good
+    keepalive_s=1.0,  # detect stale connections to a restarted server
     keepalive_timeout_s=0.5,
 )
-LIMITS = rpcfw.Limits(min_ping_interval_s=0.2)  # of a server, so that it accepts these pings
+LIMITS = rpcfw.Limits(min_ping_interval_s=0.2)  # lets a server accept these frequent pings
 
-_MISTAKES = {
+_PERMANENT_CODES = {
     rpcfw.Code.INVALID_ARGUMENT,
     rpcfw.Code.FAILED_PRECONDITION,
     rpcfw.Code.UNIMPLEMENTED,
@@ -25,11 +25,11 @@ _MISTAKES = {
 
 
 def check(error: rpcfw.RpcError) -> None:
-    """Raise an error that would come again with each attempt, such as one of a wrong login or interface."""
-    if error.code in _MISTAKES:
+    """Re-raise an error that retrying cannot fix, such as failed authentication or an interface mismatch."""
+    if error.code in _PERMANENT_CODES:
         raise error
 
 
 def connect(endpoint: str) -> rpcfw.Client:
-    """A client for one peer. Its user tries again by itself."""
+    """Create a client for one peer. Automatic retries are disabled, because the caller retries."""
     return rpcfw.connect(endpoint, timeout_s=ANSWER_S, retry=None, options=OPTIONS)

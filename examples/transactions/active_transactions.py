@@ -1,7 +1,7 @@
-"""The transactions of a coordinator that are not over, and the one task that writes what happens to them.
+"""A coordinator's unfinished transactions, and the task that logs their events.
 
-It writes all that has happened since its last write, in one local transaction, and only then lets the messages go. So a
-coordinator that starts again goes on with what is in its log.
+The task writes all pending events in one local transaction before it sends the resulting messages. A restarted
+coordinator can therefore resume from its log.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ from examples.transactions.scheme import Scheme
 from rpcfw.crash_points import crash_point
 
 PRUNING_S = 3600.0
-"""How often transactions are looked for that are to be forgotten."""
+"""Maximum interval between searches for expired transactions."""
 MOST_AT_ONCE = 1000
-"""Events in one write."""
+"""Maximum number of events per write."""
 _logger = logging.getLogger("examples.transactions")
 
 Posted = tuple[str, Event | State, asyncio.Future[State]]
-"""A gid, what has happened to that transaction (a new state is its beginning), and a future for when it is written."""
+"""A gid, an event (or the initial state of a new transaction) and a future that resolves once it is logged."""
 Tell = Callable[[Message, "ActiveTransactions"], Coroutine[Any, Any, None]]
-"""Tells a branch what to do until it has answered."""
+"""A function that sends a message to a branch and retries until the branch replies."""
 
 
 class ActiveTransactions:
-    """Enter it to take the log over, and leave it to stop.
+    """The unfinished transactions of a coordinator. Entering the context takes over the log.
 
     Args:
-        log: the active that has started last on it counts, and all others have stopped.
-        schemes: of the transactions.
-        tell: is called with each message after the state that it follows from is written.
-        keep_s: how long a transaction is remembered after its end.
+        log: the transaction log. Only the most recently started instance may write to it.
+        schemes: the supported transaction schemes.
+        tell: called with each message after the state that produced it has been logged.
+        keep_s: how long to keep a finished transaction.
 
     Attributes:
-        states: by gid, as they are written.
-        locks: on rows, of all transactions.
-        epoch: of the log, which began when this took it over.
-        has_stopped: another one has the log, or this one was closed.
+        states: the logged state of each transaction, by gid.
+        locks: the row locks of all transactions.
+        epoch: the epoch that started when this instance took over the log.
+        has_stopped: whether this instance was closed or lost the log to another one.
     """
 
     def __init__(self, log: Log, schemes: Sequence[type[Scheme]], tell: Tell, keep_s: float) -> None:
@@ -60,12 +60,12 @@ class ActiveTransactions:
         self._changed: dict[str, asyncio.Future[None]] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._is_unsure = False
-        """Something may be in the log that is not known here."""
+        """Whether the log may contain changes that are missing from memory."""
         self._posted: asyncio.Queue[Posted] = asyncio.Queue()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        """Go on with all that is unfinished."""
+        """Take over the log and resume all unfinished transactions."""
         await self._take_over()
         self._run(self._write())
         self._run(self._prune())
@@ -74,12 +74,12 @@ class ActiveTransactions:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave the rest to the next start."""
+        """Stop. Unfinished transactions resume on the next start."""
         self._stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def post(self, gid: str, event: Event | State) -> State:
-        """Let something happen. Returns when it is written; a caller that gives up does not stop that."""
+        """Apply an event and return the new state once it is logged. Cancelling the caller does not stop the write."""
         self._scheme(gid)
         if self.has_stopped:
             raise taken_over()
@@ -88,7 +88,7 @@ class ActiveTransactions:
         return await written
 
     async def until(self, gid: str, holds: Callable[[State], bool]) -> State:
-        """Wait for a state in which something holds. Raises RpcError if there is no such transaction."""
+        """Wait until the state satisfies `holds`. Raises RpcError if the transaction does not exist."""
         while True:
             state = self.states.get(gid) or await self._log.read(gid)
             if state is None:
@@ -103,18 +103,18 @@ class ActiveTransactions:
             await asyncio.shield(changed)
 
     def is_pending(self, message: Message) -> bool:
-        """Whether the branch is to be told that now."""
+        """Return whether the message still has to be sent."""
         state = self.states.get(message.gid)
         return state is not None and message in self._scheme(message.gid).messages(state)
 
     def release(self, gid: str) -> None:
-        """Free the rows that a transaction needs no longer. One that is open may be about to write that it has more."""
+        """Release the row locks that a transaction no longer needs. An open transaction keeps all its locks."""
         state = self.states.get(gid)
         if state is None or state.outcome != "open":
             self.locks.release(gid, set() if state is None else locked(state))
 
     def give_up(self) -> None:
-        """Another coordinator has the log."""
+        """Stop because another coordinator has taken over the log."""
         if not self.has_stopped:
             _logger.warning("another coordinator has taken over the log; this one has stopped")
             self._stop()
@@ -124,19 +124,19 @@ class ActiveTransactions:
         if name not in self._schemes:
             known = ", ".join(self._schemes)
             raise rpcfw.RpcError(
-                rpcfw.Code.INVALID_ARGUMENT, f"gid={gid!r} begins with no scheme that is known here: {known}"
+                rpcfw.Code.INVALID_ARGUMENT, f"gid={gid!r} does not start with a known scheme: {known}"
             )
         return self._schemes[name]
 
     async def _take_over(self) -> None:
-        """Begin an epoch with what is in the log: after a failed write that may be more than is known here."""
+        """Start a new epoch and reload the log, which may be ahead of memory after a failed write."""
         self.epoch, unfinished = await self._log.start()
         self._is_unsure = False
         stale = self.states.keys() - {state.gid for state in unfinished}
         read = [await self._log.read(gid) for gid in stale]
         for number, state in enumerate([*unfinished, *filter(None, read)]):
             if number % 100 == 0:
-                await asyncio.sleep(0)  # there may be many
+                await asyncio.sleep(0)  # yield to the event loop during a long recovery
             before = self.states.get(state.gid)
             self._enter(state)
             scheme = self._scheme(state.gid)
@@ -201,7 +201,7 @@ class ActiveTransactions:
             self._run(self._tell(message, self))
 
     def _enter(self, state: State) -> None:
-        """Let a state that is written be the one that counts."""
+        """Make a logged state the current state."""
         if state.is_over:
             self.states.pop(state.gid, None)
         else:
@@ -226,15 +226,15 @@ class ActiveTransactions:
             pause_s = min(self._keep_s / 10, PRUNING_S)
             try:
                 if await self._log.prune(self._keep_s):
-                    pause_s = 0.0  # others may write in between
+                    pause_s = 0.0  # continue immediately, but let other writes run first
             except Superseded:
                 self.give_up()
             except Exception:
-                _logger.exception("transactions of the past cannot be pruned")
+                _logger.exception("finished transactions cannot be pruned")
             await asyncio.sleep(pause_s)
 
     def _stop(self) -> None:
-        """Do nothing more, and tell all who wait."""
+        """Cancel all work and fail all waiting callers."""
         self.has_stopped = True
         for timer in self._timers.values():
             timer.cancel()
@@ -252,16 +252,16 @@ class ActiveTransactions:
 
 
 def unknown(gid: str) -> rpcfw.RpcError:
-    """The error of a caller that asks for a transaction that there is not."""
+    """Return the error for a transaction that does not exist."""
     return rpcfw.RpcError(rpcfw.Code.NOT_FOUND, f"there is no transaction {gid!r}")
 
 
 def taken_over() -> rpcfw.RpcError:
-    """The error of a caller whose coordinator has lost the log."""
+    """Return the error for a coordinator that has lost the log."""
     return rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "another coordinator has taken over")
 
 
 def _fail(written: asyncio.Future[Any], error: rpcfw.RpcError) -> None:
     if not written.done():
         written.set_exception(error)
-        written.exception()  # nobody may be waiting
+        written.exception()  # mark the exception as retrieved in case there is no waiter

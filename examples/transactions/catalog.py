@@ -1,4 +1,4 @@
-"""Questions to a database about its tables: columns and keys, and what would change further rows."""
+"""Queries for table metadata: columns, keys, triggers and cascading foreign keys."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from examples.transactions.database import Tables
 
 
 class Queries(NamedTuple):
-    """Each is given the table's name in small letters.
+    """Metadata queries for one SQL dialect. Each takes the lowercase table name as its parameter.
 
     Attributes:
-        columns: with whether they are part of the primary key.
-        cascades: triggers, and foreign keys that do more than refuse.
-        unique: indexes with their columns, but for the primary key.
+        columns: lists the columns and whether each belongs to the primary key.
+        cascades: lists triggers, and foreign keys that modify other rows.
+        unique: lists unique indexes and their columns, except the primary key.
     """
 
     columns: str
@@ -55,9 +55,9 @@ QUERIES = {
         ORDER BY index_name, seq_in_index""",
     ),
 }
-"""By the `dialect` of the tables, which those of SQLite need not say."""
+"""The queries for each `dialect`. Tables without that attribute are treated as SQLite."""
 
 
 def queries(tables: Tables) -> Queries:
-    """Those for the database that these tables are in."""
+    """Return the metadata queries for the dialect of `tables`."""
     return QUERIES[getattr(tables, "dialect", "sqlite")]

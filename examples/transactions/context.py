@@ -1,6 +1,6 @@
-"""Transactions as their callers write them: a block, and the calls in it.
+"""The caller's API for transactions: an ``async with`` block whose calls become branches.
 
-The clients that make the calls need a middleware::
+Each client that takes part needs the `enlist` middleware::
 
     transaction = Transactions(coordinator)
     stock = rpcfw.connect(url, middleware=[transaction.enlist]).stub(Stock)
@@ -26,14 +26,14 @@ from rpcfw.crash_points import crash_point
 from rpcfw.middleware import Propagate
 
 ID = "transaction-id"
-"""Metadata of a call: the gid for the transaction that it will begin."""
+"""Metadata key for the gid of the transaction that a call will start."""
 ABORT_S = 1.0
-"""How long to try to tell the coordinator of an abort. If it does not hear of it, its timeout does the same."""
+"""Timeout for notifying the coordinator of an abort. If that fails, the transaction's own timeout aborts it."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Block:
-    """A transaction that this process has begun. Once one of its calls has failed it cannot be committed."""
+    """A transaction started by this process. It cannot be committed after one of its calls fails."""
 
     gid: str
     failure: str = ""
@@ -44,15 +44,16 @@ _used: ContextVar[str] = ContextVar("transaction_id_used", default="")
 
 
 def new_gid(scheme: str) -> str:
-    """A name for a transaction that none has yet."""
+    """Return a new unique global transaction ID (gid)."""
     return f"{scheme}-{random.randbytes(8).hex()}"
 
 
 def identified(scheme: str) -> rpcfw.Middleware:
-    """Client middleware for callers of methods that begin a transaction and declare `OutcomeUnknown`.
+    """Return client middleware for methods that start a transaction and declare `OutcomeUnknown`.
 
-    They get that, with the gid, for each failure after which the transaction may be committed, such as a deadline. To
-    know the gid before the call, give it one: ``rpcfw.with_options(stub, metadata={ID: new_gid(scheme)})``.
+    If a call fails in a way that may have left the transaction committed, such as a timeout, the middleware raises
+    `OutcomeUnknown` with the gid. To know the gid in advance, set it yourself: ``rpcfw.with_options(stub, metadata={ID:
+    new_gid(scheme)})``.
     """
 
     def middleware(handler: rpcfw.Handler) -> rpcfw.Handler:
@@ -73,7 +74,7 @@ def identified(scheme: str) -> rpcfw.Middleware:
 
 
 def wanted_gid(scheme: str) -> str:
-    """The gid that the caller of this method has chosen, for the first transaction that it begins."""
+    """Return the gid chosen by the caller for the first transaction of this call, otherwise a new gid."""
     try:
         gid = rpcfw.current_call().metadata.get(ID)
     except LookupError:
@@ -92,23 +93,25 @@ def _checked(gid: object, scheme: str) -> str:
 
 
 class Transactions:
-    """Begins transactions at a coordinator, and makes calls a part of them."""
+    """Starts transactions on a coordinator and enlists calls in them."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
     @contextlib.asynccontextmanager
     async def __call__(self, scheme: str, *, timeout_s: float = 5.0) -> AsyncIterator[str]:
-        """A transaction: committed after the block; aborted if that raises, or if one of its calls did. Gives the gid.
+        """Run a transaction and yield its gid.
+
+        The transaction commits when the block exits. It aborts if the block or any of its calls raises an exception.
 
         Args:
-            scheme: such as ``tcc``.
-            timeout_s: after which it is aborted if the block has not ended.
+            scheme: the transaction scheme, such as ``tcc``.
+            timeout_s: abort the transaction if the block takes longer than this.
 
         Raises:
-            Aborted: a call failed, or the block took too long. Nothing is left of the transaction in the end.
-            OutcomeUnknown: the coordinator did not say in time whether it is committed; or the caller has given it an
-                `ID`, and has asked for it before, or the coordinator did not say that it has begun.
+            Aborted: a call failed or the block timed out. All effects are eventually rolled back.
+            OutcomeUnknown: the coordinator did not report the outcome in time. Also raised for a gid that the caller
+                set with `ID`, if it was already used or the coordinator did not confirm the start.
         """
         gid = wanted_gid(scheme)
         try:
@@ -116,7 +119,7 @@ class Transactions:
         except TooLate:
             raise OutcomeUnknown(gid) from None
         except rpcfw.RpcError as error:
-            if gid == _used.get():  # the caller's: the same call may come again, and begin it then
+            if gid == _used.get():  # the caller chose the gid, so a retry may still start the transaction
                 raise OutcomeUnknown(gid) from error
             raise Aborted(gid, str(error)) from error
         block = _Block(gid)
@@ -142,7 +145,7 @@ class Transactions:
                 await self._coordinator.decide(gid, False)
 
     async def _commit(self, gid: str, timeout_s: float) -> Outcome:
-        """Ask until there is an answer: after giving up, the outcome is unknown."""
+        """Request a commit, retrying until the timeout. After the timeout, the outcome is unknown."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:
@@ -152,9 +155,9 @@ class Transactions:
         raise OutcomeUnknown(gid)
 
     def enlist(self, handler: rpcfw.Handler) -> rpcfw.Handler:
-        """Client middleware: calls within a transaction are known as its branches before they are made.
+        """Client middleware that registers each call in a transaction as a branch before sending it.
 
-        So are those that a handler makes while it serves a branch, by a client that has this middleware.
+        This includes nested calls that a handler makes while serving a branch, if its client has this middleware.
         """
 
         async def enlisted(call: rpcfw.Call) -> Any:
@@ -168,13 +171,13 @@ class Transactions:
             if not gid.startswith(f"{scheme.scheme}-"):
                 raise rpcfw.RpcError(
                     rpcfw.Code.FAILED_PRECONDITION,
-                    f"{call.method.path} is made for {scheme.scheme}, and cannot take part in {gid}",
+                    f"{call.method.path} uses the scheme {scheme.scheme} and cannot take part in {gid}",
                 )
             branch = random.randbytes(4).hex()
             await self._coordinator.enlist(gid, branch, call.method.path, scheme.note)
             try:
                 return await handler(call.with_metadata({GID: gid, BRANCH: branch}))
-            except BaseException as error:  # it may have reserved something, or not: a commit would be wrong
+            except BaseException as error:  # the call may or may not have taken effect, so a commit is unsafe
                 if block:
                     block.failure = f"{call.method.path} failed: {error!r}"
                 else:

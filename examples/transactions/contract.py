@@ -1,4 +1,4 @@
-"""The services of coordinator and participants, and the errors of transactions. The same for all schemes."""
+"""The coordinator and participant services and the transaction errors, shared by all schemes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ Rows = Annotated[list[RowName], msgspec.Meta(max_length=1000)]
 
 
 class Status(msgspec.Struct, frozen=True):
-    """How a transaction is doing.
+    """The status of a transaction.
 
     Attributes:
-        gid: its name.
-        outcome: open, committed or aborted. The last two never change.
-        is_over: all branches have done their part.
-        troubles: what keeps branches from it, by their methods. `resume` has them try again, `abandon` gives them up.
+        gid: the global transaction ID.
+        outcome: open, committed or aborted. The last two are final.
+        is_over: whether all branches have finished.
+        troubles: the error of each stuck branch, by method. `resume` retries them and `abandon` skips them.
     """
 
     gid: str
@@ -33,11 +33,11 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
-    """A line of a transaction's history.
+    """An entry in a transaction's history.
 
     Attributes:
-        at: seconds since 1970.
-        event: that changed its state; None for its beginning.
+        at: the Unix timestamp.
+        event: the event that changed the state, or None for the start of the transaction.
     """
 
     at: float
@@ -45,11 +45,11 @@ class HistoryEntry(msgspec.Struct, frozen=True):
 
 
 class Epoch(msgspec.Struct, frozen=True):
-    """Which coordinator sends a command, among those that have had the same log.
+    """A fencing token that identifies which of a log's successive coordinators sent a command.
 
     Attributes:
-        log: its name, which no other log has.
-        number: later coordinators have higher ones.
+        log: the unique name of the log.
+        number: increases with each new coordinator.
     """
 
     log: Name
@@ -57,106 +57,106 @@ class Epoch(msgspec.Struct, frozen=True):
 
 
 class Aborted(rpcfw.ServiceError):
-    """The transaction had no effect, or what it had is being undone."""
+    """The transaction had no effect, or its effects are being rolled back."""
 
     gid: str
     why: str
 
 
 class OutcomeUnknown(rpcfw.ServiceError):
-    """The transaction is committed or not, or will be. Ask the coordinator for its `outcome` by the gid."""
+    """The transaction may or may not commit. Call the coordinator's `outcome` method with the gid to find out."""
 
     gid: str
 
 
 class TooLate(rpcfw.ServiceError):
-    """The transaction is decided, and takes no more calls; or somebody else has begun it."""
+    """The transaction is already decided and accepts no more calls, or another caller started it."""
 
     gid: str
 
 
 class RowLocked(rpcfw.ServiceError):
-    """Another transaction has locked the row, and has not ended in time."""
+    """Another transaction holds the row lock and did not release it in time."""
 
     row: str
     gid: str
 
 
 class EpochOver(rpcfw.ServiceError):
-    """The command came from a coordinator that another one has replaced. Nothing was done."""
+    """The command was rejected because its coordinator has been replaced."""
 
     latest: int
 
 
 class Refused(rpcfw.ServiceError):
-    """A branch cannot do what it is told, and will not be able to."""
+    """A branch permanently failed to perform an action."""
 
     why: str
 
 
 @rpcfw.service("transactions.Coordinator")
 class Coordinator(Protocol):
-    """Decides what becomes of transactions, and has their branches do it."""
+    """Decides the outcome of each transaction and instructs its branches."""
 
     @rpcfw.method(idempotent=True, raises=[TooLate])
     async def begin(self, gid: Name, timeout_s: Seconds, owner: Text = "") -> None:
-        """Begin a transaction, to be aborted if it is open for longer than that."""
+        """Start a transaction. It is aborted if it stays open for longer than `timeout_s`."""
 
     @rpcfw.method(idempotent=True, raises=[TooLate])
     async def enlist(self, gid: Name, branch: Name, method: Name, note: Text = "") -> None:
-        """Say that a method is about to be called as a branch, with the `note` of its marker."""
+        """Register a branch before its method is called. `note` comes from the method's scheme marker."""
 
     @rpcfw.method(idempotent=True, raises=[RowLocked, TooLate])
     async def lock(self, gid: Name, branch: Name, rows: Rows, wait_s: Seconds) -> None:
-        """Lock rows that a branch will change, all or none, as soon as no other transaction has them.
+        """Lock the rows that a branch will change, waiting until all of them are free.
 
-        They are free again with the commit, or when the branch has undone what it did.
+        The locks are released when the transaction commits or the branch has rolled back.
         """
 
     @rpcfw.idempotent
     async def decide(self, gid: Name, commit: bool) -> Outcome:
-        """Ask for a commit or an abort. Returns what it has become, which may be an abort in any case."""
+        """Request a commit or an abort, and return the outcome. A commit request can still result in an abort."""
         ...
 
     @rpcfw.idempotent
     async def outcome(self, gid: Name) -> Outcome:
-        """What has become of a transaction, as soon as that is decided. One that has not begun by now never will.
+        """Wait for the outcome of a transaction. If it has not started yet, it is aborted and can never start.
 
-        Ask within the time for which the coordinator remembers transactions: one that it has forgotten looks like one
-        that has never begun, and is said to be aborted.
+        Call this within the coordinator's retention period. A pruned transaction cannot be distinguished from one that
+        never started, so it is reported as aborted.
         """
         ...
 
     @rpcfw.idempotent
     async def status(self, gid: Name, until_over: bool = False) -> Status:
-        """How it is doing now, or when it is over."""
+        """Return the status of a transaction. If `until_over` is true, first wait for it to finish."""
         ...
 
     @rpcfw.idempotent
     async def unfinished(self) -> list[Status]:
-        """The transactions that are not over, 1,000 at most, those with troubles first."""
+        """List up to 1,000 unfinished transactions, starting with those that have stuck branches."""
         ...
 
     @rpcfw.idempotent
     async def resume(self, gid: Name, why: Text = "") -> None:
-        """Have branches in trouble try again."""
+        """Retry the stuck branches of a transaction."""
 
     @rpcfw.idempotent
     async def abandon(self, gid: Name, why: Annotated[Text, msgspec.Meta(min_length=1)]) -> None:
-        """Give up what branches of a decided transaction have not done. The caller sets it right by hand."""
+        """Skip the remaining branch actions of a decided transaction. The caller must repair the data manually."""
 
     @rpcfw.idempotent
     async def history(self, gid: Name) -> list[HistoryEntry]:
-        """What has happened to a transaction, with what operators did and why; the first 1,000 entries."""
+        """Return the first 1,000 events of a transaction, including operator actions and their reasons."""
         ...
 
 
 @rpcfw.service("transactions.Branches")
 class Branches(Protocol):
-    """What the coordinator calls at each participant. For nobody else: keep outsiders from reaching it."""
+    """The participant service that the coordinator calls. Do not expose it to other callers."""
 
     @rpcfw.method(idempotent=True, timeout_s=5.0, raises=[Refused, EpochOver])
     async def act(
         self, gid: Name, branch: Name, method: Name, action: Name, epoch: Epoch | None = None
     ) -> None:
-        """Do what a scheme has for this action, for a branch that `method` was called as."""
+        """Perform a scheme's action on the branch that was created by calling `method`."""

@@ -1,6 +1,6 @@
-"""The coordinator as a service: what the owners of transactions ask for.
+"""The coordinator service.
 
-What happens to a transaction is written by `active_transactions`, and `messenger` tells the branches what follows.
+`active_transactions` logs the events, and `messenger` sends the resulting messages to the branches.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ from examples.transactions.messenger import Messenger
 from examples.transactions.scheme import Scheme
 
 KEEP_S = 7 * 86_400.0
-"""How long the outcome and the history of a transaction can be asked for after its end."""
+"""How long the outcome and history of a finished transaction are kept."""
 MOST_LISTED = 1000
-"""Transactions in one list."""
+"""Maximum number of transactions that `unfinished` returns."""
 
 
 class Coordinator(contract.Coordinator):
-    """Serve it with itself as the lifespan: ``rpcfw.serve(coordinator, lifespan=coordinator)``.
+    """The transaction coordinator. Serve it as its own lifespan: ``rpcfw.serve(coordinator, lifespan=coordinator)``.
 
     Args:
-        log: the coordinator that has started last on it decides, and all others have stopped.
-        participants: where the branches of each service are, by the service's name.
-        schemes: that it knows.
-        keep_s: how long a transaction is remembered after its end. It must be longer than callers ask for the outcome.
+        log: the transaction log. Starting a coordinator on it stops all earlier ones.
+        participants: the `Branches` stub of each service, by service name.
+        schemes: the supported transaction schemes.
+        keep_s: how long to keep a finished transaction. This must cover the period in which callers may request its
+            outcome.
     """
 
     def __init__(
@@ -48,18 +49,18 @@ class Coordinator(contract.Coordinator):
 
     @property
     def has_stopped(self) -> bool:
-        """Whether another coordinator has the log, or this one was closed."""
+        """Whether this coordinator was closed or lost the log to another one."""
         return self._active.has_stopped
 
     async def __aenter__(self) -> Self:
-        """Go on with all that is unfinished."""
+        """Take over the log and resume all unfinished transactions."""
         await self._active.__aenter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave the rest to the next start."""
+        """Stop. Unfinished transactions resume on the next start."""
         await self._active.__aexit__(kind, error, traceback)
 
     async def begin(self, gid: str, timeout_s: float, owner: str = "") -> None:
@@ -71,7 +72,7 @@ class Coordinator(contract.Coordinator):
     async def enlist(self, gid: str, branch: str, method: str, note: str = "") -> None:
         """See the contract."""
         begun = self._active.states.get(gid)
-        if begun and begun.outcome == "open":  # otherwise no commit would reach it
+        if begun and begun.outcome == "open":  # only an open transaction can still commit
             self._messenger.check(method.partition("/")[0])
         state = await self._active.post(gid, Enlist(branch, method, note))
         if all(known.name != branch for known in state.branches):
@@ -96,7 +97,7 @@ class Coordinator(contract.Coordinator):
         """See the contract."""
         await self._active.post(
             gid, State(gid, 1.0, outcome="aborted")
-        )  # which has no effect if it has begun
+        )  # no effect if the transaction has already started
         return (await self._active.until(gid, lambda state: state.outcome != "open")).outcome
 
     async def status(self, gid: str, until_over: bool = False) -> Status:
@@ -116,7 +117,7 @@ class Coordinator(contract.Coordinator):
         """See the contract."""
         state = await self._active.post(gid, Abandon(why))
         if state.outcome == "open":
-            message = f"{gid} is not decided yet, and has nothing to abandon. decide(gid, False) aborts it"
+            message = f"{gid} is not decided yet, so there is nothing to abandon; call decide(gid, False) to abort it"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message)
 
     async def history(self, gid: str) -> list[HistoryEntry]:

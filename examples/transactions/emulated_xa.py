@@ -1,6 +1,6 @@
-"""X/Open's interface on databases without prepared transactions, such as SQLite: an emulation by redo records.
+"""Emulate X/Open XA with redo records on databases that lack prepared transactions, such as SQLite.
 
-It keeps the promise, also through crashes, at a price: one transaction at a time has prepared anything in a database.
+Prepared changes survive crashes, but only one transaction at a time can be prepared in each database.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from examples.transactions.redo import Locked, Redo, in_doubt
 T = TypeVar("T")
 
 LOCK = "xa"
-"""That all branches take. The scheme has the same name, with which gids begin."""
+"""The lock shared by all branches. It is also the scheme's name, and so the prefix of its gids."""
 LOCK_TIMEOUT_S = 2.0
 PAUSE_S = 0.02
 
 
 class EmulatedResourceManager:
-    """See `ResourceManager`. The schema needs `redo.TABLE`."""
+    """A `ResourceManager` built on redo records. The schema must include `redo.TABLE`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -48,7 +48,7 @@ class EmulatedResourceManager:
             await asyncio.sleep(PAUSE_S)
 
     async def finish(self, xid: Xid, *, commit: bool) -> bool:
-        """See `ResourceManager`. It ends all branches that the transaction has here."""
+        """Finish all of the transaction's branches in this database. See `ResourceManager`."""
 
         def end(tables: Tables) -> bool:
             record = Redo(tables, LOCK, xid.gid)
@@ -59,5 +59,5 @@ class EmulatedResourceManager:
         return await self._database.transact(end)
 
     async def prepared(self) -> set[Xid]:
-        """See `ResourceManager`. One for each transaction, whose branches end together."""
+        """Return one Xid per prepared transaction, because its branches finish together."""
         return {Xid(gid, "") for gid in await self._database.transact(lambda rows: in_doubt(rows, LOCK))}

@@ -1,7 +1,7 @@
-"""The fence: participants remember the latest epoch of each log, and refuse commands of earlier ones.
+"""Fencing: participants store the latest epoch of each log and reject commands from earlier epochs.
 
-A coordinator that hung or was cut off may have been replaced, and send what it had decided to do before. The epoch is
-compared in the local transaction that has the command's effect, so no crash and no second process comes in between.
+A coordinator that was paused or partitioned may send old commands after it has been replaced. The epoch is checked in
+the same local transaction that applies the command, so neither a crash nor another process can intervene.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TABLE = "CREATE TABLE IF NOT EXISTS coordinators (log VARCHAR(100) PRIMARY KEY, 
 
 
 def check(tables: Tables, epoch: Epoch) -> None:
-    """Remember an epoch. Raises EpochOver if there was a later one."""
+    """Record an epoch. Raises EpochOver if a later one is already recorded."""
     rows = tables.rows("SELECT epoch FROM coordinators WHERE log = ?", epoch.log)
     latest = rows[0][0] if rows else 0
     if latest > epoch.number:
@@ -36,7 +36,7 @@ def check(tables: Tables, epoch: Epoch) -> None:
 
 
 class Fenced:
-    """A database, for what a coordinator of this epoch has asked for."""
+    """A database wrapper that checks a coordinator's epoch before each operation."""
 
     def __init__(self, database: Database, epoch: Epoch) -> None:
         self._database = database
@@ -57,7 +57,7 @@ class Fenced:
         return await self._database.hold()
 
     def __getattr__(self, name: str) -> Any:
-        """What else this kind of database can do, such as to commit what is prepared. The epoch is compared before."""
+        """Delegate other operations, such as committing a prepared transaction, after checking the epoch."""
         found = getattr(self._database, name)
         if not inspect.iscoroutinefunction(found):
             return found

@@ -1,8 +1,8 @@
-"""The branch guard: one row for each action of a branch, written in the local transaction that has the action's effect.
+"""The branch guard, which records each branch action in the same local transaction that applies it.
 
-So no action takes effect twice, however often its message arrives. An action that undoes another one closes that
-first: what has not come by then has nothing to be undone, and is refused if it comes later. (Seata calls the two
-cases empty rollback and hanging; dtm has such a table as its barrier.)
+This makes actions idempotent. An action that undoes another one first closes it. If the original action has not arrived
+yet, there is nothing to undo, and it is rejected when it does arrive. Seata calls these two cases empty rollback and
+hanging, and dtm calls this table a barrier.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ CREATE TABLE IF NOT EXISTS branch_actions (
 )
 """
 PRUNED_AT_ONCE = 100
-"""Transactions whose rows go in one local transaction, as others wait for it."""
+"""Maximum number of transactions to prune in one local transaction, to avoid blocking other writers."""
 now = time.time
-"""Seconds since 1970."""
+"""Return the current Unix timestamp."""
 _THIS = "WHERE gid = ? AND branch = ? AND action = ?"
 
 
 class Closed(Exception):
-    """The action was undone before it came. It will never be done."""
+    """The action was undone before it arrived, so it will never run."""
 
 
 class Guard:
-    """The rows of one branch, within a local transaction."""
+    """The guard rows of one branch, accessed within a local transaction."""
 
     def __init__(self, tables: Tables, gid: str, branch: str) -> None:
         self._tables = tables
         self._branch = gid, branch
 
     def once(self, action: str, work: Callable[[Tables], Any], arguments: str = "[]") -> Any:
-        """Do the work of an action. If it was done before, only return what it gave then, as plain values.
+        """Run an action once. If it has already run, return its stored result, decoded from JSON.
 
-        Raises Closed if it was closed.
+        Raises Closed if the action was closed.
         """
         if self._add(action, arguments, is_closed=False):
             result = work(self._tables)
@@ -63,19 +63,19 @@ class Guard:
         return json.loads(result)
 
     def close(self, action: str) -> str | None:
-        """The arguments with which an action was done; None if it was not, and then it never will be."""
+        """Return the arguments that an action ran with. If it has not run, block it permanently and return None."""
         if self._add(action, "[]", is_closed=True):
             return None
         is_closed, arguments, _ = self._row(action)
         return None if is_closed else arguments
 
     def result(self, action: str) -> Any:
-        """What an action gave, as plain values; None if it was not done."""
+        """Return the stored result of an action, or None if it has not run."""
         rows = self._tables.rows(f"SELECT result FROM branch_actions {_THIS}", *self._branch, action)
         return json.loads(rows[0][0]) if rows else None
 
     def forget(self) -> None:
-        """Remove the rows, when something else keeps duplicates from having an effect."""
+        """Delete the branch's rows. Only call this if something else prevents duplicates."""
         self._tables.run("DELETE FROM branch_actions WHERE gid = ? AND branch = ?", *self._branch)
 
     def _add(self, action: str, arguments: str, *, is_closed: bool) -> bool:
@@ -98,12 +98,12 @@ class Guard:
 
 
 def branches(tables: Tables, gid: str) -> set[str]:
-    """The names under which a transaction has rows here."""
+    """Return the names of the transaction's branches that have guard rows."""
     return {name for (name,) in tables.rows("SELECT branch FROM branch_actions WHERE gid = ?", gid)}
 
 
 def prune(tables: Tables, keep_s: float, needed: Collection[str]) -> bool:
-    """Forget some rows that were written that long ago, but for these transactions. Returns whether to go on."""
+    """Delete a batch of rows older than `keep_s`, except those of `needed` gids. Return whether more may remain."""
     before = int(now() - keep_s)
     places = ", ".join("?" * len(needed))
     query = f"""SELECT DISTINCT gid FROM branch_actions

@@ -1,7 +1,7 @@
-"""An election of coordinators that share a database: who holds the lease there decides, and renews it all the time.
+"""Leader election for coordinators that share a database. The leader holds a lease and renews it continuously.
 
-No clocks are compared. A coordinator takes the lease when it has seen no renewal for `LEASE_S` by its own clock. Should
-the holder only have been slow, both may think that they decide for a moment: the log and the participants then obey the
+Clocks do not need to be synchronized. A coordinator takes the lease if it sees no renewal for `LEASE_S` on its own
+clock. If the holder was only slow, both may briefly act as leader. The log and the participants then accept only the
 later epoch.
 """
 
@@ -25,11 +25,11 @@ _logger = logging.getLogger("examples.transactions")
 
 
 class Lease:
-    """An `Election`. Enter it before the `Replica`, and leave it after that.
+    """An `Election` based on a database lease. Enter it before the `Replica` and exit it afterwards.
 
     Args:
-        database: with `TABLE`, the same for all coordinators.
-        url: of this coordinator, to which the others send callers while it holds the lease.
+        database: the database shared by all coordinators. It must contain `TABLE`.
+        url: this coordinator's URL. The others redirect callers to it while it holds the lease.
     """
 
     def __init__(self, database: Database, url: str) -> None:
@@ -38,7 +38,7 @@ class Lease:
         self._holder = ""
         self._renewals = 0
         self._seen_at = 0.0
-        """When another one's latest renewal was seen, or the own one was begun."""
+        """When another holder's latest renewal was observed, or when this coordinator's own renewal started."""
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -57,14 +57,14 @@ class Lease:
         return asyncio.get_running_loop().time() - self._seen_at > LEASE_S
 
     async def __aenter__(self) -> Self:
-        """Take the lease as soon as nobody has it."""
+        """Start competing for the lease."""
         self._task = asyncio.create_task(self._hold())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave the lease to the others."""
+        """Release the lease."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -76,9 +76,9 @@ class Lease:
         now = asyncio.get_running_loop().time
         while True:
             began = now()
-            look = functools.partial(self._look, is_silent=self._is_silent)
+            renew = functools.partial(self._renew, is_silent=self._is_silent)
             try:
-                holder, renewals = await self._database.transact(look)
+                holder, renewals = await self._database.transact(renew)
             except Exception:
                 _logger.exception("the lease of the coordinators cannot be renewed")
             else:
@@ -87,8 +87,8 @@ class Lease:
                     self._seen_at = began if holder == self._url else now()
             await asyncio.sleep(RENEWAL_S)
 
-    def _look(self, tables: Tables, *, is_silent: bool) -> tuple[str, int]:
-        """Renew the lease, or take it if it is free or its holder was silent. Returns the holder and the renewals."""
+    def _renew(self, tables: Tables, *, is_silent: bool) -> tuple[str, int]:
+        """Renew the lease, or take it if it is free or expired. Return the holder and the renewal count."""
         tables.add("leases", name="coordinator", holder="", renewals=0)
         [(holder, renewals)] = tables.rows("SELECT holder, renewals FROM leases")
         is_free = is_silent and (holder, renewals) == (self._holder, self._renewals)

@@ -1,6 +1,6 @@
-"""The coordinator's log: the state of each transaction, and each event that led to it. On a database, or wherever else.
+"""The coordinator's log of transaction states and events, and an implementation for SQL databases.
 
-Only the coordinator that has started last may write: the epoch is compared in the transaction that writes.
+Only the most recently started coordinator may write. Each write checks the epoch in the same local transaction.
 """
 
 from __future__ import annotations
@@ -30,52 +30,52 @@ TABLES = (
     )""",
 )
 MOST_ENTRIES = 1000
-"""In one history."""
+"""Maximum number of entries in a history."""
 PRUNED_AT_ONCE = 100
-"""Transactions that are forgotten in one local transaction, as others wait for it."""
+"""Maximum number of transactions to prune in one local transaction, to avoid blocking other writers."""
 
 
 class Superseded(Exception):
-    """Another coordinator has started on this log."""
+    """Another coordinator has taken over this log."""
 
 
 class Log(Protocol):
-    """Where a coordinator keeps what it must not forget."""
+    """Durable storage for a coordinator."""
 
     async def start(self) -> tuple[Epoch, list[State]]:
-        """Take the log over from who had it. Returns the epoch that begins, and what is unfinished.
+        """Take over the log. Return the new epoch and the unfinished transactions.
 
-        A coordinator may call it again, to see what a failed write has left. This raises Superseded if another
-        coordinator has taken over meanwhile.
+        A coordinator may call this again to recover from a failed write. That raises Superseded if another coordinator
+        has taken over in the meantime.
         """
         ...
 
     async def write(self, changes: Sequence[tuple[State, Event | None]]) -> None:
-        """Keep states and the events that led to them, None being the beginning. They are on disk when this returns.
+        """Durably store states and the events that produced them. An event of None marks a transaction's start.
 
-        Raises Superseded if another coordinator has taken over. After any error some of them may have been kept.
+        Raises Superseded if another coordinator has taken over. After any error, some changes may have been stored.
         """
         ...
 
     async def read(self, gid: str) -> State | None:
-        """The state of a transaction, or None if there is none of that name."""
+        """Return the state of a transaction, or None if it does not exist."""
         ...
 
     async def history(self, gid: str) -> list[HistoryEntry]:
-        """The first events of a transaction, with their times."""
+        """Return the first events of a transaction with their timestamps."""
         ...
 
     async def prune(self, keep_s: float) -> bool:
-        """Forget some transactions that have been over for that long. Returns whether there may be more."""
+        """Delete a batch of transactions that finished over `keep_s` ago. Return whether more may remain."""
         ...
 
 
 class DatabaseLog:
-    """A log on any `Database`, whose schema needs `TABLES`.
+    """A `Log` stored in a `Database` whose schema includes `TABLES`.
 
     Args:
-        database: of this coordinator.
-        now: gives the time in seconds since 1970.
+        database: the coordinator's database.
+        now: a function that returns the current Unix timestamp.
     """
 
     def __init__(self, database: Database, now: Callable[[], float] = time.time) -> None:
@@ -144,7 +144,7 @@ class DatabaseLog:
 
 
 def _start(tables: Tables, epoch: int) -> tuple[str, int, list[tuple[str]]]:
-    """Begin the next epoch. The caller's own is 0 if it has not begun one before."""
+    """Start the next epoch. `epoch` is the caller's current epoch, or 0 if it has none."""
     tables.add("logs", name="coordinator", id=random.randbytes(8).hex(), epoch=0, writes=0)
     if epoch:
         _write_as(tables, epoch)
@@ -154,7 +154,7 @@ def _start(tables: Tables, epoch: int) -> tuple[str, int, list[tuple[str]]]:
 
 
 def _write_as(tables: Tables, epoch: int) -> None:
-    """Raise Superseded unless this is the latest epoch, and keep it so until the local transaction ends."""
+    """Raise Superseded unless `epoch` is the latest. Block takeovers until the local transaction ends."""
     if not tables.run("UPDATE logs SET writes = writes + 1 WHERE epoch = ?", epoch):
         raise Superseded
 

@@ -1,8 +1,8 @@
-"""A transaction as a state machine: events, states, and the messages to its branches.
+"""The transaction state machine: events, states and messages to branches.
 
-No I/O and no clock. `advance` takes a state and an event, and returns the next state and the messages that follow
-from it. The coordinator has the state on its disk before it sends them, and repeats each until it is answered. What
-is decided when is up to a scheme's `step`; `follow` is what all schemes have in common.
+This module performs no I/O and reads no clock. `advance` takes a state and an event, and returns the next state and the
+resulting messages. The coordinator logs the state before it sends the messages, and retries each until it gets a reply.
+A scheme's `step` makes the decisions, and `follow` handles the events that all schemes treat alike.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ import msgspec
 from msgspec.structs import replace
 
 Outcome = Literal["open", "committed", "aborted"]
-"""What the initiator of a transaction is told. It changes once."""
+"""The outcome reported to the initiator of a transaction. It changes only once."""
 
 
 class Branch(msgspec.Struct, frozen=True):
     """One call to a service within a transaction.
 
     Attributes:
-        name: tells it from the transaction's other branches.
-        method: that was called, such as ``shop.Stock/reserve``.
-        is_pending: it has not yet done what the branches were told last.
-        trouble: why it cannot do that; it is told again when somebody resumes the transaction, and never if somebody
-            abandons it.
-        note: what its method's marker has to say to the coordinator, if its scheme needs that.
-        rows: that it has locked, by names that tell them from all others.
+        name: the branch ID, unique within the transaction.
+        method: the method that was called, such as ``shop.Stock/reserve``.
+        is_pending: whether the branch has yet to complete the current action.
+        trouble: why the branch is stuck. The action is resent if the transaction is resumed, but not if it is
+            abandoned.
+        note: scheme-specific information from the method's marker.
+        rows: the globally unique names of the rows that the branch has locked.
     """
 
     name: str
@@ -39,15 +39,15 @@ class Branch(msgspec.Struct, frozen=True):
 
 
 class State(msgspec.Struct, frozen=True):
-    """All that a coordinator knows of a transaction.
+    """The coordinator's state for one transaction.
 
     Attributes:
-        gid: its name everywhere: that of its scheme, a hyphen, and something unique.
-        timeout_s: how long it may be open; then it expires.
-        action: what its branches were told last; empty while they are called.
-        outcome: what the initiator is told.
-        branches: in the order of their calls.
-        owner: a name for the initiator. Nobody else can begin it again.
+        gid: the global transaction ID: the scheme name, a hyphen and a unique suffix.
+        timeout_s: how long the transaction may stay open before it expires.
+        action: the action most recently sent to the branches. Empty while calls are still being made.
+        outcome: the outcome reported to the initiator.
+        branches: the branches in call order.
+        owner: a token that identifies the initiator. No other caller can start the same transaction.
     """
 
     gid: str
@@ -59,7 +59,7 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing is left to do."""
+        """Whether the transaction is decided and all branches have finished."""
         return self.outcome != "open" and not any(branch.is_pending for branch in self.branches)
 
 
@@ -79,13 +79,13 @@ class Lock(msgspec.Struct, frozen=True, tag=True):
 
 
 class Decide(msgspec.Struct, frozen=True, tag=True):
-    """The initiator wants the transaction committed, or aborted."""
+    """The initiator requests a commit or an abort."""
 
     commit: bool
 
 
 class Answer(msgspec.Struct, frozen=True, tag=True):
-    """A branch has done what it was told, or cannot do it, for this reason."""
+    """A branch has completed an action, or rejected it for the reason in `refusal`."""
 
     branch: str
     action: str
@@ -93,17 +93,17 @@ class Answer(msgspec.Struct, frozen=True, tag=True):
 
 
 class Expire(msgspec.Struct, frozen=True, tag=True):
-    """The transaction was open for its `timeout_s`."""
+    """The transaction has been open for `timeout_s`."""
 
 
 class Resume(msgspec.Struct, frozen=True, tag=True):
-    """What was in the way of branches in trouble has been removed."""
+    """An operator has asked to retry the stuck branches."""
 
     why: str = ""
 
 
 class Abandon(msgspec.Struct, frozen=True, tag=True):
-    """An operator has settled by hand what branches of a decided transaction have not done."""
+    """An operator has manually resolved the unfinished branches of a decided transaction."""
 
     why: str
 
@@ -112,7 +112,7 @@ Event = Enlist | Lock | Decide | Answer | Expire | Resume | Abandon
 
 
 class Message(msgspec.Struct, frozen=True):
-    """What a branch is to be told."""
+    """An instruction for a branch."""
 
     gid: str
     branch: str
@@ -124,29 +124,29 @@ class Decisions(Protocol):
     """The coordinator's part of a scheme. Both functions are pure."""
 
     def step(self, state: State, event: Event) -> State:
-        """The state after an event; the same one where the event comes twice, or too late."""
+        """Return the state after an event. Duplicate and late events leave the state unchanged."""
         ...
 
     def messages(self, state: State) -> Sequence[Message]:
-        """What is to be sent in a state, until it is answered."""
+        """Return the messages that are awaiting a reply in this state."""
         ...
 
 
 def advance(scheme: Decisions, state: State, event: Event) -> tuple[State, list[Message]]:
-    """The state after an event, and the messages that were not sent before."""
+    """Return the state after an event, and the new messages to send."""
     after = scheme.step(state, event)
     sent = set(scheme.messages(state))
     return after, [message for message in scheme.messages(after) if message not in sent]
 
 
 def tell(state: State, action: str, outcome: Outcome = "open") -> State:
-    """The state in which all branches are told this, and in which the outcome is known if it is given."""
+    """Return a state in which `action` is pending for all branches and the outcome is `outcome`."""
     branches = tuple(replace(branch, is_pending=True, trouble="") for branch in state.branches)
     return replace(state, action=action, outcome=outcome, branches=branches)
 
 
 def decide(state: State, event: Event, *, commit: str, abort: str) -> State:
-    """The state after an event, in schemes where the initiator or the timeout decides."""
+    """Return the state after an event, for schemes in which the initiator or the timeout decides the outcome."""
     if state.outcome == "open":
         match event:
             case Decide(commit=True):
@@ -157,7 +157,7 @@ def decide(state: State, event: Event, *, commit: str, abort: str) -> State:
 
 
 def follow(state: State, event: Event) -> State:
-    """What all schemes make of the events that decide nothing."""
+    """Apply an event that does not decide the outcome. All schemes handle these events alike."""
     match event:
         case Enlist(branch=name, method=method, note=note) if not state.action and state.outcome == "open":
             if all(branch.name != name for branch in state.branches):
@@ -181,7 +181,7 @@ def follow(state: State, event: Event) -> State:
 
 
 def locked(state: State) -> set[str]:
-    """The rows that other transactions have to wait for: until the commit, or until a branch has undone its part."""
+    """Return the rows that are still locked. Locks last until the commit, or until their branch has rolled back."""
     if state.outcome == "committed":
         return set()
     is_open = state.outcome == "open"
@@ -199,7 +199,7 @@ def _changed(state: State, name: str, *, is_pending: bool, trouble: str) -> Stat
 
 
 def pending(state: State) -> list[Message]:
-    """A message for each branch that has to answer and is not in trouble."""
+    """Return a message for each pending branch that is not stuck."""
     return [
         Message(state.gid, branch.name, branch.method, state.action)
         for branch in state.branches

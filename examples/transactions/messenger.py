@@ -1,6 +1,6 @@
-"""How a coordinator tells branches what to do: again and again, until each has answered.
+"""Deliver the coordinator's messages to the branches, retrying until each one replies.
 
-What they are to be told follows from the states in `active_transactions`.
+The messages are derived from the states in `active_transactions`.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from examples.transactions.machine import Answer, Message
 from rpcfw.crash_points import crash_point
 
 PATIENCE = 5
-"""How often a branch may fail at an action before it is in trouble. Being out of reach does not count."""
+"""Number of failures after which a branch is marked as stuck. Failures with a code in `AWAY` do not count."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 5.0
 MOST_MESSAGES = 64
-"""How many messages are under way to the branches of a service. The others wait, and their deadlines do not run yet."""
+"""Maximum number of concurrent messages per service. Other messages wait, and their deadlines start when sent."""
 AWAY = {
     rpcfw.Code.CANCELLED,
     rpcfw.Code.DEADLINE_EXCEEDED,
     rpcfw.Code.RESOURCE_EXHAUSTED,
     rpcfw.Code.UNAVAILABLE,
 }
-"""What a call fails with where the other side may be back later."""
+"""Error codes that indicate a temporarily unavailable participant."""
 
 
 class Messenger:
-    """Reaches the branches of all services.
+    """Sends messages to the branches of all services.
 
     Args:
-        participants: where the branches of each service are, by the service's name.
+        participants: the `Branches` stub of each service, by service name.
     """
 
     def __init__(self, participants: Mapping[str, Branches]) -> None:
@@ -42,7 +42,7 @@ class Messenger:
         self._under_way = {service: asyncio.Semaphore(MOST_MESSAGES) for service in participants}
 
     def check(self, service: str) -> None:
-        """Raise RpcError if branches of a service cannot be reached."""
+        """Raise RpcError if no participant is configured for the service."""
         if service not in self._participants:
             known = ", ".join(self._participants) or "none"
             raise rpcfw.RpcError(
@@ -51,7 +51,7 @@ class Messenger:
             )
 
     async def tell(self, message: Message, active: ActiveTransactions) -> None:
-        """Tell a branch what to do, until it has answered and that is written, or the message is outdated."""
+        """Send a message until the branch's reply has been logged or the message is obsolete."""
         failures, pause_s = 0, FIRST_PAUSE_S
         while True:
             refusal: str | None
@@ -62,7 +62,7 @@ class Messenger:
                 refusal = str(error) if failures == PATIENCE else None
             if refusal is not None:
                 crash_point("branch has answered")
-                with contextlib.suppress(rpcfw.RpcError):  # not written: it is told again
+                with contextlib.suppress(rpcfw.RpcError):  # resend if the reply could not be logged
                     await active.post(message.gid, Answer(message.branch, message.action, refusal))
                     return
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
@@ -71,7 +71,7 @@ class Messenger:
                 return
 
     async def _act(self, message: Message, active: ActiveTransactions) -> str:
-        """One attempt. Returns why a branch refuses, empty where it has done it."""
+        """Make one attempt. Return the branch's reason for rejecting the action, or "" on success."""
         service, epoch = message.method.partition("/")[0], active.epoch
         if service not in self._participants:
             return f"the coordinator has no participant for {service}"

@@ -1,6 +1,6 @@
-"""A service's side of transactions: its database, and what the coordinator asks of it.
+"""The participant side of a transaction: a service's database and the service that the coordinator calls.
 
-The two are served side by side::
+Serve the participant alongside your own service::
 
     database = BranchDatabase(SqliteDatabase("stock.db", [*TABLES, guard.TABLE]))
     stock = Stock(database)
@@ -29,14 +29,14 @@ _worked: ContextVar[object] = ContextVar("transactions_worked", default=None)
 
 
 class BranchDatabase:
-    """A service's database. What its methods do there as branches is up to their scheme, and anything else is as usual.
+    """A database wrapper that runs a branch's work according to its scheme. Other work runs unchanged.
 
-    A branch has one local transaction: what it changes stands in one function.
+    A branch has exactly one local transaction, so make all its changes in one function.
 
     Args:
-        database: that it is.
-        name: tells it from the databases of other services, for schemes that lock rows at the coordinator.
-        coordinator: a stub, for the same.
+        database: the database to wrap.
+        name: a name that is unique among the services' databases, for schemes that lock rows on the coordinator.
+        coordinator: the stub used to lock rows.
     """
 
     def __init__(self, database: Database, name: str = "", coordinator: Coordinator | None = None) -> None:
@@ -51,21 +51,21 @@ class BranchDatabase:
         assert scheme is not None
         if _worked.get() == action:
             raise RuntimeError(
-                f"{action.method.path} has a second local transaction: put all in one function"
+                f"{action.method.path} has a second local transaction: make all changes in one function"
             )
         crash_point("branch is to work")
         try:
             result: T = await scheme.run(action, resource, work)
         except Closed:
             raise rpcfw.RpcError(
-                rpcfw.Code.ABORTED, f"{action.method.path}: {action.gid} was aborted before this call came"
+                rpcfw.Code.ABORTED, f"{action.method.path}: {action.gid} was aborted before this call arrived"
             ) from None
         _worked.set(action)
         crash_point("branch has worked")
         return result
 
     async def hold(self) -> Held:
-        """See `Database.hold`. For schemes: a method's own transactions are those of `transact`."""
+        """See `Database.hold`. This is intended for schemes. Service methods should use `transact`."""
         return await self.resource.database.hold()
 
     async def close(self) -> None:
@@ -74,7 +74,7 @@ class BranchDatabase:
 
 
 def _called() -> Action | None:
-    """The call being served, if it is a branch."""
+    """Return the current call as an action, or None if it is not a branch."""
     try:
         call = rpcfw.current_call()
     except LookupError:
@@ -85,14 +85,14 @@ def _called() -> Action | None:
     if not (isinstance(gid, str) and isinstance(branch, str) and gid and branch):
         raise rpcfw.RpcError(
             rpcfw.Code.FAILED_PRECONDITION,
-            f"{call.method.path} is for transactions only: call it in `async with transaction(...)`, by a client "
+            f"{call.method.path} is for transactions only: call it in `async with transaction(...)`, using a client "
             "with middleware=[transaction.enlist]",
         )
     return Action(gid, branch, call.method, arguments=call.arguments)
 
 
 class Participant(Branches):
-    """Does for branches of these services what the coordinator tells them."""
+    """Applies the coordinator's instructions to the branches of the given services."""
 
     def __init__(self, database: BranchDatabase, *services: object) -> None:
         self._resource = database.resource
@@ -108,15 +108,17 @@ class Participant(Branches):
         service, spec = self._methods.get(method, (None, None))
         scheme = None if spec is None else spec.marker(Scheme)
         if spec is None or scheme is None:
-            raise Refused(f"{method} is no method for transactions here")
+            raise Refused(f"{method} is not a transactional method of this participant")
         resource = self._resource
         if epoch is not None:
             fenced = Fenced(resource.database, epoch)
             if epoch != self._latest:
                 held = resource.held.get(gid)
                 if held is None:
-                    await fenced.transact(lambda _: None)  # it is remembered even if the branch refuses
-                else:  # which may keep all others waiting
+                    await fenced.transact(
+                        lambda _: None
+                    )  # record the epoch even if the branch rejects the action
+                else:  # a held transaction may block all others, so check the epoch inside it
                     await held.run(lambda tables: check(tables, epoch))
                 self._latest = epoch
             resource = dataclasses.replace(resource, database=fenced)

@@ -1,7 +1,8 @@
-"""The state of a transaction at a participant of three-phase commit, and the service by which participants ask for it.
+"""A participant's state in three-phase commit, and the service that other participants use to query it.
 
-On disk that is the outcome, or how far each redo record has come. In memory it is whether this process has been there
-from the first call on, and who leads: the coordinator, or a participant that could not reach it.
+The outcome and the progress of each redo record are stored on disk. Two things are kept in memory: whether this process
+has been running since the transaction's first call, and the current leader. The leader is the coordinator, or a
+participant that could not reach it.
 """
 
 from __future__ import annotations
@@ -19,22 +20,22 @@ from examples.transactions.guard import Guard, branches
 
 Decided = Literal["committed", "aborted"]
 Standing = Literal["none", "prepared", "pre_committed", "committed", "aborted"]
-"""How far a transaction is at a participant; "none" where it has no branches."""
+"""The progress of a transaction on a participant, or "none" if it has no branches there."""
 DEAD_S = 3.0
-"""A server that has not answered for this time is taken for dead. A longer pause counts as a crash."""
+"""A server that does not respond for this long is presumed dead. A longer pause counts as a crash."""
 COORDINATOR, NOBODY = "", " "
-"""Leaders that come before all participants, whose names are their order."""
+"""Special leader names. Participants are ordered by name, and these sort before all of them."""
 
 OUTCOME = ""
-"""The name under which the guard has what a transaction has become. No branch has it."""
+"""The reserved branch name under which the guard stores a transaction's outcome."""
 
 
 class PeerReport(msgspec.Struct, frozen=True):
-    """What a participant says of a transaction.
+    """A participant's report on a transaction.
 
     Attributes:
-        standing: how far it is there.
-        is_operational: the participant has missed nothing since its first call.
+        standing: the transaction's progress on the participant.
+        is_operational: whether the participant has run without interruption since the first call.
     """
 
     standing: Standing
@@ -43,18 +44,18 @@ class PeerReport(msgspec.Struct, frozen=True):
 
 @rpcfw.service("transactions.Peers")
 class Peers(Protocol):
-    """What participants ask each other when the coordinator does not answer."""
+    """The service that participants call on each other when the coordinator is unavailable."""
 
     @rpcfw.method(idempotent=True, timeout_s=1.0)
     async def ask(self, gid: Name, leader: Name, wanted: Standing = "none") -> PeerReport:
-        """How far a transaction is, for a participant that may lead it now, and may want it further than that."""
+        """Report a transaction's progress to a prospective `leader`, advancing it to `wanted` if that is allowed."""
         ...
 
 
 class Operational:
-    """The transactions in which this process has missed nothing, and who leads those that the coordinator does not.
+    """Tracks the transactions during which this process has run without interruption, and their leaders.
 
-    A process that was away may not know of a decision that others have made without it.
+    A process that was down or paused may have missed a decision made by the others.
     """
 
     def __init__(self) -> None:
@@ -67,35 +68,35 @@ class Operational:
         return gid in self._gids
 
     async def wait(self) -> None:
-        """Return as soon as there is one."""
+        """Wait until at least one transaction is tracked."""
         await self._has_any.wait()
 
     def add(self, gid: str, served_at: float) -> None:
-        """The first call of a transaction was served here, at this time of the event loop."""
+        """Track a transaction whose first call was served at event loop time `served_at`."""
         self._seen_at = min(self._seen_at, served_at) if self._gids else served_at
         self._gids.add(gid)
         self._has_any.set()
 
     def tick(self, now: float) -> None:
-        """Call this often while there are any. A process that was paused for long has missed something in each."""
+        """Detect pauses. Call this frequently while transactions are tracked. A long pause drops all of them."""
         if now - self._seen_at > DEAD_S / 2:
             self._gids.clear()
             self._has_any.clear()
         self._seen_at = now
 
     def leader(self, gid: str) -> str:
-        """Who leads."""
+        """Return the leader of a transaction."""
         return self._leaders.get(gid, COORDINATOR)
 
     def follow(self, gid: str, leader: str) -> bool:
-        """Let somebody lead. Returns False if one that comes later has led already: those before it are dead."""
+        """Accept a leader. Return False if a later one has already led, because earlier ones are presumed dead."""
         if leader < self.leader(gid):
             return False
         self._leaders[gid] = leader
         return True
 
     def forget(self, gid: str) -> None:
-        """The transaction is over here."""
+        """Stop tracking a finished transaction."""
         self._gids.discard(gid)
         if not self._gids:
             self._has_any.clear()
@@ -103,26 +104,26 @@ class Operational:
 
 
 def outcome(tables: Tables, gid: str) -> Decided | None:
-    """What a transaction has become here."""
+    """Return the local outcome of a transaction, or None if it is undecided."""
     found: Decided | None = Guard(tables, gid, OUTCOME).result("outcome")
     return found
 
 
 def decide(tables: Tables, gid: str, wanted: Decided) -> Decided:
-    """Let this be what the transaction becomes here. Returns the other one if that came first."""
+    """Record `wanted` as the local outcome unless one already exists. Return the recorded outcome."""
     decided: Decided = Guard(tables, gid, OUTCOME).once("outcome", lambda _: wanted)
     return decided
 
 
 def end(tables: Tables, gid: str, wanted: Decided) -> Decided:
-    """Commit or abort all branches that are here. Returns what has become of them."""
+    """Commit or abort all local branches, and return the outcome."""
     decided = decide(tables, gid, wanted)
     redo.end_all(tables, gid, commit=decided == "committed")
     return decided
 
 
 def standing(tables: Tables, gid: str) -> Standing:
-    """How far a transaction is here. One that is not prepared is aborted: nobody can have committed it."""
+    """Return a transaction's local progress. Abort it if it is not prepared, since it cannot have committed."""
     redo.keep(tables, gid)
     known = outcome(tables, gid)
     if known is not None or not branches(tables, gid):

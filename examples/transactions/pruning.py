@@ -1,7 +1,7 @@
-"""Forgets guard rows when nothing that could still come needs them.
+"""Delete guard rows that are no longer needed.
 
-A guard row is there for duplicates. Coordinator and broker list the transactions and messages that they may repeat.
-Other duplicates would have to be delayed by a client, a server or the network for longer than `keep_s`.
+Guard rows protect against duplicates. The coordinator and the broker list the transactions and messages that they may
+still resend. Any other duplicate would have to be delayed for longer than `keep_s`.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from examples.transactions.database import Database
 from examples.transactions.messages.contract import Broker
 
 KEEP_S = 30 * 86_400.0
-"""Longer than any server is away, or stands still, and goes on with what it had to send."""
+"""The default retention. It must exceed the longest time a server can be down or paused and still resend a message."""
 PAUSE_S = 3600.0
 MOST_LISTED = 1000
-"""What coordinator and broker list at most. There may be more, which are not to be touched."""
+"""Maximum length of the coordinator's and broker's lists. A full list may be incomplete, so nothing is pruned."""
 _logger = logging.getLogger("examples.transactions")
 
 
 class Pruning:
-    """For the lifetime of a participant's server: ``async with Pruning(database, coordinator), rpcfw.serve(...):``.
+    """Prunes guard rows in the background: ``async with Pruning(database, coordinator), rpcfw.serve(...):``.
 
     Args:
-        database: of the participant.
-        coordinator: a stub.
-        broker: a stub, if the service receives messages.
-        keep_s: how long a row is kept at least.
+        database: the participant's database.
+        coordinator: a stub for the coordinator.
+        broker: a stub for the broker, if the service receives messages.
+        keep_s: minimum time to keep a row.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class Pruning:
         self._keep_s = keep_s
 
     async def __aenter__(self) -> Self:
-        """Begin in an hour."""
+        """Start pruning. The first run is after one hour."""
         self._task = asyncio.create_task(self._prune_always())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Prune no more."""
+        """Stop pruning."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
@@ -78,4 +78,4 @@ class Pruning:
             return
         prune = functools.partial(guard.prune, keep_s=self._keep_s, needed={*unfinished, *undelivered})
         while await self._database.transact(prune):
-            pass  # others write in between
+            pass  # other writers can run between batches

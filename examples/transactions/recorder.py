@@ -1,7 +1,7 @@
-"""A branch's view of its database: tables that note which rows its work uses, and how they were before and after.
+"""A `Tables` wrapper that records the rows a branch uses, with their values before and after each change.
 
-Queries around each statement find that out, in the same local transaction. Where they do not see all that a statement
-has changed, it is refused.
+It queries the rows before and after each statement, in the same local transaction. A statement is rejected if these
+queries do not capture all its changes.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from examples.transactions.statements import Statement, Unsupported, read
 from examples.transactions.undo import Row, RowChange, packed, quoted
 
 MOST_LOCKS = 1000
-"""Of a branch: one for each row, and one for each value that has to be unique."""
+"""Maximum number of locks per branch. Each row and each unique value needs one."""
 LONGEST_NAME = 400
-"""Of a lock, in characters. Longer ones end with a digest."""
+"""Maximum length of a lock name in characters. Longer names are truncated and end with a digest."""
 
 
 class _Table(NamedTuple):
-    """What there is to know of a table: its columns, and those that tell rows apart."""
+    """A table's columns, primary key and unique indexes."""
 
     name: str
     columns: list[str]
@@ -34,13 +34,13 @@ class _Table(NamedTuple):
 
 
 class Recorder:
-    """Tables for the work of a branch, whose changes can be undone.
+    """Records a branch's changes so that they can be undone.
 
     Attributes:
-        changes: in their order.
-        locks: that the work needs, by their names: of rows that it changes or reads with ``FOR UPDATE``, and of unique
-            values that it takes or gives up.
-        refused: why the work cannot be committed, if it has gone on after such an error.
+        changes: the changes in order.
+        locks: the names of the required locks. They cover rows that were changed or read with ``FOR UPDATE``, and
+            unique values that were added or removed.
+        refused: the error that prevents a commit, in case the work caught it and continued.
     """
 
     def __init__(self, tables: Tables) -> None:
@@ -51,25 +51,25 @@ class Recorder:
         self.refused: Unsupported | None = None
 
     def run(self, statement: str, *values: Value) -> int:
-        """See `Tables.run`. Raises Unsupported for what could not be undone."""
+        """See `Tables.run`. Raises Unsupported if the statement could not be undone."""
         change = read(statement)
         if change.kind == "SELECT":
-            raise Unsupported(statement, "it changes nothing", "Call `rows` with it")
+            raise Unsupported(statement, "it changes nothing", "Use `rows` instead")
         table = self._describe(statement, change.table)
         if change.kind == "INSERT":
             change, found_by = _find_new(change, table, values)
         else:
             found_by = [*values[change.values]]
             if wrong := [name for name in change.columns if name in table.key or name not in table.columns]:
-                why = f"it sets {wrong[0]}, which is no column outside of the primary key"
+                why = f"it sets {wrong[0]}, which is unknown or part of the primary key"
                 raise Unsupported(statement, why, "DELETE the row, and INSERT it with its new key")
         return self._record(change, found_by, lambda: self._tables.run(statement, *values))
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        """See `Tables.rows`. With ``FOR UPDATE`` at its end, a query sees nothing that may be undone."""
+        """See `Tables.rows`. A query that ends with ``FOR UPDATE`` never sees changes that may still be undone."""
         asked = read(query)
         if asked.kind != "SELECT":
-            raise Unsupported(query, "it changes rows", "Call `run` with it")
+            raise Unsupported(query, "it changes rows", "Use `run` instead")
         if asked.table:
             table = self._describe(query, asked.table)
             found = self._select(asked, table, values[asked.values])
@@ -89,7 +89,7 @@ class Recorder:
         return self._record(change, found_by, lambda: int(self._tables.add(table, **columns))) == 1
 
     def _record(self, change: Statement, found_by: Sequence[Value], work: Callable[[], int]) -> int:
-        """Do the work, and compare the rows that the condition finds with what becomes of them."""
+        """Run the work, and record the matching rows before and after it."""
         table = self._describe(change.text, change.table)
         before = self._select(change, table, found_by)
         number = work()
@@ -100,8 +100,8 @@ class Recorder:
         else:
             changes = [table.change(row, table.change(row).now(self._tables)) for row in before]
         if number != len(changes):
-            why = f"rows that it has changed: {number}, rows that its condition or keys find: {len(changes)}"
-            self._refuse(change.text, why, "Give new rows their keys as values")
+            why = f"it changed {number} rows, but its condition or keys match {len(changes)}"
+            self._refuse(change.text, why, "Pass the keys of new rows as values")
         if change.kind == "UPDATE" and any(one.after is None for one in changes):
             self._refuse(change.text, "a row has NULL in its primary key", "Give it a key")
         self._lock(change.text, [name for one in changes for name in (one.name, *_unique_values(one, table))])
@@ -115,7 +115,7 @@ class Recorder:
                 name = name[: LONGEST_NAME - len(digest)] + digest
             self.locks.add(name)
         if len(self.locks) > MOST_LOCKS:
-            self._refuse(text, f"the call needs more than {MOST_LOCKS} locks", "Make several calls of it")
+            self._refuse(text, f"the call needs more than {MOST_LOCKS} locks", "Split it into several calls")
 
     def _refuse(self, text: str, why: str, way_out: str) -> NoReturn:
         self.refused = Unsupported(text, why, way_out)
@@ -126,11 +126,11 @@ class Recorder:
         query = f"SELECT {names} FROM {statement.source} {statement.condition} LIMIT {MOST_LOCKS + 1}"
         rows = [list(row) for row in self._tables.rows(query, *values)]
         if len(rows) > MOST_LOCKS:
-            self._refuse(statement.text, f"it is about more than {MOST_LOCKS} rows", "Take fewer at once")
+            self._refuse(statement.text, f"it affects more than {MOST_LOCKS} rows", "Use smaller batches")
         return rows
 
     def _describe(self, statement: str, name: str) -> _Table:
-        """Ask the database for a table."""
+        """Read a table's metadata from the database."""
         if name in self._known:
             return self._known[name]
         ask = queries(self._tables)
@@ -139,8 +139,8 @@ class Recorder:
         if not key:
             raise Unsupported(statement, f"{name} has no primary key", "Create the table with one")
         if rows := self._tables.rows(ask.cascades, name):
-            why = f"the trigger {rows[0][0]} may change further rows"
-            raise Unsupported(statement, why, "Do what it does in the method, and drop it")
+            why = f"the trigger {rows[0][0]} may change other rows"
+            raise Unsupported(statement, why, "Move its logic into the method and drop it")
         unique: dict[str, list[str]] = {}
         for index, column in self._tables.rows(ask.unique, name):
             unique.setdefault(index, []).append(column)
@@ -149,7 +149,7 @@ class Recorder:
 
 
 def _unique_values(change: RowChange, table: _Table) -> set[str]:
-    """Locks on values that the row takes or gives up. While it may get one back, no other row can have that."""
+    """Return locks for the unique values that a change adds or removes, so that an undo cannot cause a conflict."""
     names = set()
     for columns in table.unique:
         values = [row and change.values(row, columns) for row in (change.before, change.after)]
@@ -161,7 +161,7 @@ def _unique_values(change: RowChange, table: _Table) -> set[str]:
 
 
 def _find_new(change: Statement, table: _Table, values: Sequence[Value]) -> tuple[Statement, list[Value]]:
-    """An INSERT with a condition that finds its rows, and the values in that."""
+    """Add a condition that matches the rows of an INSERT. Return the statement and the condition's values."""
     names = change.columns or table.columns
     if missing := [name for name in table.key if name not in names]:
         raise _without_key(change.text, missing[0])
@@ -170,7 +170,7 @@ def _find_new(change: Statement, table: _Table, values: Sequence[Value]) -> tupl
     for row in change.rows:
         if len(row) != len(names):
             why = f"values: {len(row)}, columns: {len(names)}"
-            raise Unsupported(change.text, why, "Give each column its value")
+            raise Unsupported(change.text, why, "Provide one value per column")
         cells = dict(zip(names, row, strict=True))
         keys.append(f"({', '.join(cells[name].text for name in table.key)})")
         for name in table.key:
@@ -181,4 +181,4 @@ def _find_new(change: Statement, table: _Table, values: Sequence[Value]) -> tupl
 
 def _without_key(text: str, column: str) -> Unsupported:
     why = f"it leaves {column} of the primary key to the database"
-    return Unsupported(text, why, "Give each new row its key")
+    return Unsupported(text, why, "Provide the key of each new row")

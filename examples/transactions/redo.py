@@ -1,8 +1,8 @@
-"""Redo records: the planned changes of a branch, kept on disk together with their lock until the outcome is known.
+"""Redo records, which store a branch's planned changes and their lock until the outcome is known.
 
-The changes are made once, to see whether they can be and what they give, and taken back in the same local
-transaction. A commit makes them again, and an abort only has to remove the record. Until then nobody else gets the
-lock. (Databases call this deferred update, or no-steal.)
+The changes are first applied to validate them and compute their result, then rolled back in the same local transaction.
+A commit applies them again, and an abort only deletes the record. The lock is held until then. Databases call this
+deferred update, or no-steal.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ CREATE TABLE IF NOT EXISTS redo_records (
 )
 """
 PREPARED, PRE_COMMITTED = 1, 2
-"""Values of `is_prepared` after a promise to keep the lock. The second one is for three-phase commit."""
+"""Values of `is_prepared` once the lock is guaranteed to be kept. `PRE_COMMITTED` is for three-phase commit."""
 
 
 class Locked(Exception):
-    """Another transaction has the lock."""
+    """Another transaction holds the lock."""
 
     def __init__(self, gid: str) -> None:
         super().__init__(gid)
@@ -43,20 +43,20 @@ class RecordedChange(msgspec.Struct, frozen=True, array_like=True):
     columns: tuple[str, ...] = ()
 
     def redo(self, tables: Tables) -> None:
-        """Make it again. Raises RuntimeError if it has another effect now."""
+        """Apply the change again. Raises RuntimeError if its effect is different this time."""
         if self.columns:
             is_same = tables.add(self.text, **dict(zip(self.columns, self.values, strict=True)))
         else:
             is_same = tables.run(self.text, *self.values) == self.rows
         if not is_same:
             raise RuntimeError(
-                f"{self.text!r} with {self.values} has another effect than when it was prepared: change such rows "
-                "only by methods that take the same lock"
+                f"{self.text!r} with {self.values} has a different effect than when it was prepared: change such rows "
+                "only in methods that take the same lock"
             )
 
 
 class _Recorder:
-    """Tables that take down what is changed in them."""
+    """A `Tables` wrapper that records changes."""
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
@@ -83,14 +83,14 @@ def _as_text(values: tuple[Value, ...]) -> tuple[str | int | float | None, ...]:
     for value in values:
         if isinstance(value, bytes):
             raise TypeError(
-                f"{value[:20]!r} cannot be kept in a redo record: write it as text, such as value.hex()"
+                f"{value[:20]!r} cannot be stored in a redo record: convert it to text, such as value.hex()"
             )
         kept.append(value)
     return tuple(kept)
 
 
 class Redo:
-    """The record under a lock, for one transaction that has it or wants it, within a local transaction."""
+    """One transaction's access to the redo record under a lock, within a local transaction."""
 
     def __init__(self, tables: Tables, lock: str, gid: str) -> None:
         self._tables = tables
@@ -98,14 +98,15 @@ class Redo:
         self._gid = gid
 
     def write(self, branch: str, work: Callable[[Tables], Any], instead_of: str = "") -> Any:
-        """Take the lock, and keep what this work would change. Returns what it gives.
+        """Take the lock, record the changes that `work` would make, and return its result.
 
         Args:
-            branch: whose work it is.
-            work: sees what the transaction has changed under this lock before.
-            instead_of: a transaction that loses the lock if it is not prepared.
+            branch: the branch that the work belongs to.
+            work: the function to run. It sees the transaction's earlier changes under this lock.
+            instead_of: a transaction to take the lock from, unless it is prepared.
 
-        Raises Locked if another transaction has it.
+        Raises:
+            Locked: another transaction holds the lock.
         """
         loses = "DELETE FROM redo_records WHERE locked = ? AND gid = ? AND is_prepared = 0"
         self._tables.run(loses, self._lock, instead_of)
@@ -127,7 +128,7 @@ class Redo:
 
     @property
     def is_held(self) -> bool:
-        """Whether the transaction has the lock."""
+        """Whether the transaction holds the lock."""
         return self._read()[0] == self._gid
 
     def prepare(self, branch: str, promise: int = PREPARED) -> bool:
@@ -140,7 +141,7 @@ class Redo:
         return True
 
     def end(self, *, commit: bool) -> None:
-        """Make the changes or forget them, and give the lock back. Does nothing if that was done before."""
+        """Apply or discard the changes and release the lock. Calling this again has no effect."""
         owner, changes = self._read()
         if owner == self._gid:
             if commit:
@@ -162,30 +163,30 @@ def _redo(tables: Tables, changes: dict[str, list[RecordedChange]]) -> None:
 
 
 def in_doubt(tables: Tables, scheme: str) -> set[str]:
-    """Transactions of a scheme, 100 at most, that have locks here."""
+    """Return up to 100 of a scheme's transactions that hold locks in this database."""
     query = "SELECT DISTINCT gid FROM redo_records WHERE gid LIKE ? LIMIT 100"
     return {gid for (gid,) in tables.rows(query, f"{scheme}-%")}
 
 
 def promises(tables: Tables, gid: str) -> list[int]:
-    """The `is_prepared` of each record of a transaction. They stay as they are until the local transaction ends."""
+    """Return `is_prepared` for each of a transaction's records, and lock them until the local transaction ends."""
     tables.run(
         "UPDATE redo_records SET gid = gid WHERE gid = ?", gid
-    )  # locks the rows where others may write
+    )  # locks the rows on databases with concurrent writers
     return [promise for (promise,) in tables.rows("SELECT is_prepared FROM redo_records WHERE gid = ?", gid)]
 
 
 def keep(tables: Tables, gid: str) -> None:
-    """Let nobody else change the records of a transaction before this local transaction ends."""
+    """Lock a transaction's records until the local transaction ends."""
     tables.run("UPDATE redo_records SET gid = gid WHERE gid = ?", gid)
 
 
 def pre_commit(tables: Tables, gid: str) -> None:
-    """Note that all branches of a transaction, wherever they are, are prepared."""
+    """Record that all branches of a transaction are prepared on all participants."""
     tables.run("UPDATE redo_records SET is_prepared = ? WHERE gid = ?", PRE_COMMITTED, gid)
 
 
 def end_all(tables: Tables, gid: str, *, commit: bool) -> None:
-    """End all that a transaction has prepared here."""
+    """Commit or abort all of a transaction's records in this database."""
     for (lock,) in tables.rows("SELECT locked FROM redo_records WHERE gid = ?", gid):
         Redo(tables, lock, gid).end(commit=commit)

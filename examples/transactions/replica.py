@@ -1,10 +1,10 @@
-"""One of several coordinators that keep a log together. One of them decides, and the others send callers on to it.
+"""A coordinator replica. The leader makes the decisions, and the other replicas redirect callers to it.
 
     machine = LogMachine()
     member = Member(url, machine, FileStorage(folder), voters=urls)
     replica = Replica(Leadership(member), lambda: Coordinator(ReplicatedLog(member, machine), participants, schemes))
 
-Each time that it is elected it has a new `Coordinator`, which goes on with what is in the log.
+Each time a replica is elected, it creates a new `Coordinator` that resumes from the shared log.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from examples.transactions.machine import Outcome
 from rpcfw.raft import Member
 
 LOOK_S = 0.05
-"""How often it looks whether it is elected."""
+"""Interval between leadership checks."""
 _logger = logging.getLogger("examples.transactions")
 
 
 class Election(Protocol):
-    """Says which coordinator is to decide."""
+    """Determines which coordinator is the leader."""
 
     @property
     def is_won(self) -> bool:
-        """Whether it is this one, as far as it knows."""
+        """Whether this coordinator believes that it is the leader."""
         ...
 
     async def check(self) -> None:
-        """Return if it is this one for sure. Raises Redirect with the address of another one, where that is known."""
+        """Confirm that this coordinator is the leader. Otherwise raise Redirect, with the leader's address if known."""
         ...
 
 
 class Leadership:
-    """The coordinator beside the leader of a Raft cluster decides."""
+    """An `Election` won by the coordinator whose Raft member is the leader."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -58,11 +58,11 @@ class Leadership:
 
 
 class Replica(contract.Coordinator):
-    """Serve it in place of a coordinator, and enter it when its election is open.
+    """A coordinator service with failover. Serve it instead of a `Coordinator`, and enter it after its election.
 
     Args:
-        election: of this coordinator and the others.
-        coordinate: makes a coordinator with a log of its own on what they have in common.
+        election: the election shared with the other replicas.
+        coordinate: a factory that creates a coordinator with a new log object on the shared storage.
     """
 
     def __init__(self, election: Election, coordinate: Callable[[], Coordinator]) -> None:
@@ -72,14 +72,14 @@ class Replica(contract.Coordinator):
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        """Stand for election."""
+        """Start taking part in the election."""
         self._task = asyncio.create_task(self._stand())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave the rest to the others."""
+        """Stop. Another replica resumes the unfinished transactions."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -90,9 +90,9 @@ class Replica(contract.Coordinator):
                 try:
                     await self._lead()
                 except Superseded:
-                    pass  # before it could begin
+                    pass  # lost the leadership before it could start
                 except Exception:
-                    _logger.exception("this coordinator is elected, and cannot begin")
+                    _logger.exception("this coordinator was elected but failed to start")
             await asyncio.sleep(LOOK_S)
 
     async def _lead(self) -> None:
@@ -107,7 +107,7 @@ class Replica(contract.Coordinator):
                 self._coordinator = None
 
     async def _leader(self, *, is_to_read: bool = False) -> Coordinator:
-        """The coordinator, if it is this one. What is only read there has to be of the latest epoch."""
+        """Return the local coordinator if this replica is the leader. Reads confirm the leadership first."""
         if is_to_read:
             await self._election.check()
         while True:
@@ -115,9 +115,9 @@ class Replica(contract.Coordinator):
             if coordinator is not None and not coordinator.has_stopped:
                 return coordinator
             await self._election.check()
-            await asyncio.sleep(LOOK_S)  # it is about to begin
+            await asyncio.sleep(LOOK_S)  # elected, but the coordinator is still starting
 
-    # ------------------------------------------------------------------------------------------ what callers ask
+    # Coordinator methods, delegated to the leader.
 
     async def begin(self, gid: str, timeout_s: float, owner: str = "") -> None:
         """See the contract."""

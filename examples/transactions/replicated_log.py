@@ -1,8 +1,8 @@
-"""The coordinator's log on several coordinators at once, by Raft: it is there as long as a majority of them is.
+"""A coordinator log replicated with Raft. It is available as long as a majority of the coordinators is.
 
-All of it is in memory and on the disk of each, until it is pruned. Of transactions that were over long ago that is only
-what callers may ask for: a snapshot has all of them. States and events are bytes here, so that members of two versions
-have the same.
+Each member keeps the log in memory and on disk until it is pruned. Every snapshot contains all transactions, so older
+finished transactions are reduced to their outcome. States and events are stored as bytes so that members running
+different versions hold identical data.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from examples.transactions.machine import Event, State
 from rpcfw.raft import Member, UnknownCommand
 
 MOST_BYTES = 256 * 1024
-"""Of changes in one command; a single change may be larger, up to the member's ``max_command_bytes``."""
+"""Maximum size of the changes in one command. A single change may be as large as ``max_command_bytes``."""
 PAUSE_S = 0.05
-"""Before a command is proposed again."""
+"""Delay before proposing a command again."""
 WHOLE = 10_000
-"""Transactions that are over and have their whole history: the latest ones. All members need the same number."""
+"""Number of recently finished transactions that keep their full history. It must be the same on all members."""
 SHORTENED_AT_ONCE = 100
-"""Of the others, as the first ones of a dict are slow to find."""
+"""Batch size for shortening histories. Batching is needed because finding the first keys of a dict is slow."""
 FORMAT = 2
-"""Of snapshots. Those of format 1 have no `past`."""
+"""The snapshot format version. Version 1 has no `past` field."""
 
 
 class _Start(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Begin an epoch. Gives its number and the log's id; 0 where `after` is given, and is not the latest one."""
+    """Start an epoch. The result is its number and the log ID, or 0 if `after` is set and is not the latest epoch."""
 
     id: str
     after: int
@@ -47,11 +47,11 @@ class _Change(msgspec.Struct, frozen=True, array_like=True):
     state: bytes
     event: bytes
     outcome: bytes = b""
-    """The state without its branches, but for those in trouble. Only of a transaction that is over."""
+    """The state with only its stuck branches. Empty unless the transaction has finished."""
 
 
 class _Write(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Keep changes, once. Gives False where the epoch is over."""
+    """Store changes, ignoring duplicates. The result is False if the epoch has ended."""
 
     epoch: int
     number: int
@@ -60,7 +60,7 @@ class _Write(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class _Prune(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Forget some transactions that were over before. Gives whether there may be more."""
+    """Delete a batch of transactions that finished before a timestamp. The result is whether more may remain."""
 
     before: int
 
@@ -85,15 +85,15 @@ class _Saved(msgspec.Struct, array_like=True):
 
 
 class LogMachine:
-    """What is replicated.
+    """The replicated state machine that holds the log.
 
     Attributes:
-        id: the log's name.
-        epoch: of the coordinator that may write.
-        written: the number of its last write.
-        open: transactions that are unfinished, by their gids.
-        over: the latest of the others, in the order of their ends, packed: a snapshot must not take long.
-        past: those before them, each with its outcome and its last event.
+        id: the log's unique name.
+        epoch: the epoch of the coordinator that may write.
+        written: the sequence number of that coordinator's last write.
+        open: unfinished transactions by gid.
+        over: recently finished transactions in order of completion, stored encoded to keep snapshots fast.
+        past: older finished transactions, each reduced to its outcome and last event.
     """
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class LogMachine:
         self.past: dict[str, bytes] = {}
 
     def apply(self, command: bytes) -> Any:
-        """Do what a command says."""
+        """Apply a command and return its result."""
         try:
             parsed = _decoder.decode(command)
         except msgspec.MsgspecError as error:
@@ -133,7 +133,7 @@ class LogMachine:
                 return len(old) == PRUNED_AT_ONCE
 
     def find(self, gid: str) -> _Record | None:
-        """The record of a transaction."""
+        """Return the record of a transaction, or None if it does not exist."""
         packed = self.over.get(gid) or self.past.get(gid)
         return self.open.get(gid) if packed is None else _unpack(packed)
 
@@ -155,7 +155,7 @@ class LogMachine:
         self.past.pop(gid, None)
 
     def _shorten(self) -> None:
-        """Keep only the outcomes of those that were over first."""
+        """Reduce the oldest finished transactions to their outcomes."""
         if len(self.over) < WHOLE + SHORTENED_AT_ONCE:
             return
         for gid in [*itertools.islice(self.over, SHORTENED_AT_ONCE)]:
@@ -169,7 +169,7 @@ class LogMachine:
         return msgspec.msgpack.encode(saved)
 
     def load(self, state: bytes) -> None:
-        """See `rpcfw.raft.StateMachine`. Raises ValueError for what a newer version wrote."""
+        """See `rpcfw.raft.StateMachine`. Raises ValueError for a snapshot in a newer format."""
         saved = msgspec.msgpack.decode(state, type=_Saved)
         if saved.format > FORMAT:
             raise ValueError(f"format {saved.format} of the log of transactions is newer than this version")
@@ -178,12 +178,12 @@ class LogMachine:
 
 
 class ReplicatedLog:
-    """A log for the coordinator beside the member that leads. It lasts as long as that one leads.
+    """A `Log` for the coordinator on the Raft leader. It is valid as long as that member remains the leader.
 
     Args:
-        member: keeps the machine.
-        machine: what it has in common with the other members.
-        now: gives the time in seconds since 1970.
+        member: the local Raft member.
+        machine: the member's replicated state machine.
+        now: a function that returns the current Unix timestamp.
     """
 
     def __init__(self, member: Member, machine: LogMachine, now: Callable[[], float] = time.time) -> None:
@@ -225,7 +225,7 @@ class ReplicatedLog:
         return bool(await self._propose(_Prune(int(self._now() - keep_s))))
 
     async def _propose(self, command: _Start | _Write | _Prune) -> Any:
-        """Propose a command until it is known what became of it. Raises Superseded if another member leads."""
+        """Propose a command, retrying until its result is known. Raises Superseded if another member is the leader."""
         data = msgspec.msgpack.encode(command)
         while True:
             try:
@@ -243,7 +243,7 @@ _unpack = msgspec.msgpack.Decoder(_Record).decode
 
 
 def _divided(changes: Sequence[tuple[State, Event | None]]) -> Iterator[list[_Change]]:
-    """All changes in their order, as many at a time as fit into a command."""
+    """Split changes into ordered batches that each fit into one command."""
     some: list[_Change] = []
     size = 0
     for state, event in changes:

@@ -1,7 +1,6 @@
-"""Locks on rows of all databases, as the coordinator has them in memory. Its log has them too, in the states.
+"""The coordinator's in-memory row locks for all databases. The logged transaction states also contain them.
 
-A transaction gets all the rows that it wants at once, in the order of asking. Of transactions that wait for each other
-the last one to ask is refused.
+A transaction acquires all requested rows at once, in request order. A request that would deadlock is rejected.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ class _Waiter:
 
 
 class RowLocks:
-    """Which transaction has which rows, and which ones wait for them."""
+    """Tracks which transactions hold each row and which are waiting for it."""
 
     def __init__(self) -> None:
         self._owners: dict[str, str] = {}
@@ -30,9 +29,9 @@ class RowLocks:
         self._waiting: dict[str, list[_Waiter]] = {}  # by the transaction
 
     async def acquire(self, gid: str, rows: Collection[str], wait_s: float) -> None:
-        """Lock rows as soon as no other transaction has any of them.
+        """Lock the rows as soon as all of them are free.
 
-        Raises RowLocked after `wait_s`, and at once if the others wait for this one.
+        Raises RowLocked after `wait_s`, or immediately if waiting would cause a deadlock.
         """
         blocked = self._blocked(gid, rows)
         if not blocked:
@@ -58,18 +57,18 @@ class RowLocks:
             _drop_empty(self._wanted, rows)
 
     def take(self, gid: str, rows: Collection[str]) -> None:
-        """Give rows to a transaction, which no other one has."""
+        """Assign rows to a transaction. No other transaction may hold them."""
         if rows:
             self._owners.update(dict.fromkeys(rows, gid))
             self._rows.setdefault(gid, set()).update(rows)
 
     def release(self, gid: str, kept: Collection[str] = ()) -> None:
-        """Free all rows of a transaction but these, and give them to those that wait."""
+        """Release all of a transaction's rows except `kept`, and grant them to waiting transactions."""
         freed = self._rows.pop(gid, set())
         for row in freed:
             del self._owners[row]
         self.take(gid, kept)
-        for row in sorted(freed.difference(kept)):  # so that a simulation is the same each time
+        for row in sorted(freed.difference(kept)):  # sorted to keep simulations deterministic
             for waiter in self._wanted.get(row, ()):
                 if not waiter.granted.done() and not self._blocked(waiter.gid, waiter.rows):
                     self.take(waiter.gid, waiter.rows)
@@ -78,11 +77,11 @@ class RowLocks:
                     break
 
     def _blocked(self, gid: str, rows: Collection[str]) -> dict[str, str]:
-        """Which of these rows other transactions have, and which ones."""
+        """Return the rows that other transactions hold, mapped to their holders."""
         return {row: owner for row in rows if (owner := self._owners.get(row, gid)) != gid}
 
     def _is_awaited(self, gid: str, by: set[str]) -> bool:
-        """Whether some of these transactions wait for this one, or for others that do."""
+        """Return whether any transaction in `by` is waiting for `gid`, directly or indirectly."""
         seen, left = {*by}, [*by]
         while left and gid not in seen:
             for waiter in self._waiting.get(left.pop(), ()):

@@ -1,4 +1,4 @@
-"""What a scheme is: a marker for methods, with the coordinator's part and the participant's part of the protocol."""
+"""The base class for transaction schemes: a method marker that implements both sides of a commit protocol."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from examples.transactions.machine import Event, Message, State, pending
 from examples.transactions.peers import Operational
 
 CALL = ""
-"""The name of the action that is the branch's own call."""
+"""The action name of a branch's original call."""
 GID, BRANCH = "transaction", "transaction-branch"
-"""Metadata of a call that is a branch: of which transaction, and which one of it."""
+"""Metadata keys for the transaction ID and branch ID of a call."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Action:
-    """What a participant is doing for a branch.
+    """An action that a participant performs for a branch.
 
     Attributes:
-        gid: of the transaction.
-        branch: its name there.
-        method: that was called as this branch.
-        name: of the action; `CALL` for that call itself.
-        arguments: of that call, where it is this.
+        gid: the global transaction ID.
+        branch: the branch ID.
+        method: the method whose call created the branch.
+        name: the name of the action, or `CALL` for the original call.
+        arguments: the arguments of the original call. Only set if `name` is `CALL`.
     """
 
     gid: str
@@ -43,11 +43,11 @@ class Action:
 
     @property
     def packed(self) -> str:
-        """The arguments as text, to be kept with the branch: of types that msgspec has in JSON."""
+        """The arguments encoded as JSON for storage. Their types must be supported by msgspec."""
         return msgspec.json.encode(self.arguments).decode()
 
     def unpacked(self, text: str) -> tuple[Any, ...]:
-        """Such text as arguments, of the types that the method declares."""
+        """Decode stored arguments into the types that the method declares."""
         types = tuple(parameter.type for parameter in self.method.parameters)
         arguments: tuple[Any, ...] = msgspec.json.decode(text, type=tuple[types])  # type: ignore[valid-type]
         return arguments
@@ -55,15 +55,15 @@ class Action:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Resource:
-    """A participant's database, as the schemes have it.
+    """A participant's database and the related state that schemes need.
 
     Attributes:
-        database: for transactions of their own.
-        held: those that transactions keep open, by the gid. A crash ends them.
-        turns: calls that wait for the same thing get it in their order, by its name.
-        name: tells the database from those of other services.
-        coordinator: for schemes that lock rows there.
-        operational: for schemes whose participants decide without a coordinator.
+        database: the underlying database.
+        held: local transactions that are being kept open, by gid. They do not survive a crash.
+        turns: named locks that serve waiting calls in arrival order.
+        name: a name that is unique among the services' databases.
+        coordinator: the stub used by schemes that lock rows on the coordinator.
+        operational: state for schemes whose participants can decide without a coordinator.
     """
 
     database: Database
@@ -75,33 +75,33 @@ class Resource:
 
 
 class Scheme(rpcfw.Marker):
-    """Base of the schemes. A scheme is a decorator for methods that may be branches of its transactions.
+    """Base class for schemes. An instance decorates a method that can be a branch of the scheme's transactions.
 
     Attributes:
-        scheme: its name, with which the gids of its transactions begin.
+        scheme: the scheme's name, which is also the prefix of its gids.
     """
 
     scheme: ClassVar[str]
 
     @property
     def note(self) -> str:
-        """What the coordinator has to know of the marked method: its `Branch` has it."""
+        """Information about the marked method that the coordinator stores in the `Branch`."""
         return ""
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """At the coordinator: the state after an event. See `machine`."""
+        """Return the state after an event. Runs on the coordinator. See `machine`."""
         raise NotImplementedError
 
     @staticmethod
     def messages(state: State) -> Sequence[Message]:
-        """At the coordinator: what branches are to be told in a state."""
+        """Return the messages to send to the branches in this state. Runs on the coordinator."""
         return pending(state)
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """At the participant: what becomes of a local transaction that is part of an action.
+        """Run the local transaction of an action on the participant.
 
-        Here it is committed at once, and takes effect once, however often the call or message arrives.
+        By default it commits immediately and takes effect only once, even if the call or message is repeated.
         """
 
         def guarded(tables: Tables) -> Any:
@@ -110,14 +110,14 @@ class Scheme(rpcfw.Marker):
         return await resource.database.transact(guarded)
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """At the participant: do what the coordinator has told a branch. Raises Refused for what it never can do."""
+        """Apply a coordinator's instruction on the participant. Raises Refused if it can never succeed."""
         raise NotImplementedError
 
 
 async def follow_up(action: Action, resource: Resource, method: Callable[..., Awaitable[None]]) -> bool:
-    """Call a method with the arguments that the branch's own call had.
+    """Call `method` with the arguments of the branch's original call.
 
-    Returns False, and does nothing, if that call has not come by now. It is refused if it comes later.
+    If the original call has not arrived, return False without calling it. The original call is then rejected later.
     """
     arguments = await resource.database.transact(
         lambda tables: Guard(tables, action.gid, action.branch).close(CALL)

@@ -1,7 +1,7 @@
-"""Statements of SQL, read for what they change: the table, the columns, and a condition that finds the rows.
+"""Parse SQL statements to find the table, the columns and the condition of the rows they change.
 
-Where a text leaves one of them open, the statement is refused, with a way to say the same in another form. Texts are
-read once, as that takes longer than running them. Needs ``pip install 'rpcfw[transactions]'``.
+If one of these cannot be determined, the statement is rejected with a suggested alternative. Results are cached because
+parsing is slower than execution. Requires ``pip install 'rpcfw[transactions]'``.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ if TYPE_CHECKING:
 
 DIALECT = "sqlite"
 KEPT_TEXTS = 1000
-"""How many statements are remembered."""
+"""Size of the cache of parsed statements."""
 LONGEST_QUOTE = 200
-"""Of a statement in an error, in characters."""
+"""Maximum number of characters of a statement to quote in an error."""
 _KNOWN = {
     "SELECT": {"expressions", "from_", "where", "order", "locks"},
     "INSERT": {"this", "expression", "conflict"},
     "UPDATE": {"this", "expressions", "where"},
     "DELETE": {"this", "where"},
 }
-"""The parts that each kind of statement may have."""
+"""The clauses that each kind of statement may have."""
 _OTHERWISE = {
-    "alternative": ("OR REPLACE or the like", "UPDATE the row or, if there is none, INSERT it"),
+    "alternative": ("OR REPLACE or a similar clause", "UPDATE the row or, if there is none, INSERT it"),
     "db": ("the name of a database", "Name the table alone"),
-    "distinct": ("DISTINCT", "Lock the rows first, and let another query look at them"),
+    "distinct": ("DISTINCT", "Lock the rows first, and read them with a second query"),
     "from_": ("FROM", "SELECT what it needs from other tables first"),
-    "group": ("GROUP BY", "Lock the rows first, and let another query look at them"),
+    "group": ("GROUP BY", "Lock the rows first, and read them with a second query"),
     "joins": ("a join", "SELECT what it needs from other tables first"),
-    "limit": ("LIMIT", "Name the rows by a condition"),
-    "returning": ("RETURNING", "SELECT the rows with a statement of its own"),
+    "limit": ("LIMIT", "Select the rows with a WHERE clause"),
+    "returning": ("RETURNING", "SELECT the rows with a separate statement"),
     "with_": ("WITH", "SELECT what it needs first"),
 }
-"""Parts that are refused: what they are, and what to do instead."""
+"""Unsupported clauses, each with its description and a suggested alternative."""
 
 
 class Unsupported(ValueError):
@@ -43,28 +43,28 @@ class Unsupported(ValueError):
 
     def __init__(self, text: str, why: str, way_out: str) -> None:
         text = text if len(text) <= LONGEST_QUOTE else f"{text[:LONGEST_QUOTE]}..."
-        super().__init__(f"{text!r} cannot be part of a transaction of `at`: {why}. {way_out}")
+        super().__init__(f"{text!r} cannot be part of an `at` transaction: {why}. {way_out}")
 
 
 class Cell(NamedTuple):
-    """A value of a new row: its text, and which of the statement's values belong to that."""
+    """A value in an inserted row: its SQL text and the slice of the statement's parameters that it uses."""
 
     text: str
     values: slice
 
 
 class Statement(NamedTuple):
-    """What is known of a statement from its text. Names are in lower case, as SQLite takes no notice of it.
+    """A parsed statement. Names are lowercased because SQLite ignores their case.
 
     Attributes:
-        text: to be run.
-        kind: its first word.
-        table: that it changes, or whose rows it locks; empty for a query that does neither.
-        source: the table as the condition knows it, with its alias.
-        condition: finds the rows, but for an INSERT; empty for all.
-        values: which of the statement's values are in the condition.
-        columns: that it sets; empty for an INSERT that names none.
-        rows: that an INSERT adds.
+        text: the SQL to run.
+        kind: the first keyword.
+        table: the table that is changed or locked. Empty for a query that does neither.
+        source: the table as the condition refers to it, including any alias.
+        condition: the WHERE clause. Empty for an INSERT or a statement that affects all rows.
+        values: the slice of the statement's parameters that the condition uses.
+        columns: the columns that are set. Empty for an INSERT without a column list.
+        rows: the rows that an INSERT adds.
     """
 
     text: str
@@ -79,7 +79,7 @@ class Statement(NamedTuple):
 
 @functools.lru_cache(KEPT_TEXTS)
 def read(text: str) -> Statement:
-    """Read a statement. Raises Unsupported for what could not be undone."""
+    """Parse a statement. Raises Unsupported if it could not be undone."""
     try:
         import sqlglot
         from sqlglot import exp
@@ -93,7 +93,9 @@ def read(text: str) -> Statement:
     kind = tokens[0].text.upper() if tokens else ""
     if kind not in {*_KNOWN, "WITH"}:
         known = ", ".join(_KNOWN)
-        raise Unsupported(text, f"it begins with none of {known}", "Say the same with one of these")
+        raise Unsupported(
+            text, f"it does not start with one of {known}", "Rewrite it as one of these statements"
+        )
     if kind == "SELECT" and _find(tokens, "FOR") is None:
         return Statement(text, kind)
     try:
@@ -101,7 +103,7 @@ def read(text: str) -> Statement:
     except sqlglot.ParseError as error:
         raise Unsupported(text, "it cannot be parsed", "Use simpler statements") from error
     if len(trees) != 1:
-        raise Unsupported(text, f"it is {len(trees)} statements", "Run them one by one")
+        raise Unsupported(text, f"it contains {len(trees)} statements", "Run them one by one")
     tree: Any = trees[0]
     if kind == "WITH":
         if isinstance(tree, exp.Query) and not tree.args.get("locks"):
@@ -118,7 +120,7 @@ def read(text: str) -> Statement:
     condition = [] if start is None else tokens[start:end]
     before = _count(tokens[:start])
     if any(token.text.upper() in {"RANDOM", "RANDOMBLOB"} for token in condition):
-        raise Unsupported(text, "its condition finds other rows each time", "SELECT the rows, and name them")
+        raise Unsupported(text, "its condition is not deterministic", "SELECT the rows, then use their keys")
     return Statement(
         text if kind != "SELECT" else text[: tokens[_find(tokens, "FOR") or 0].start],
         kind,
@@ -137,9 +139,7 @@ def _insert(text: str, tree: exp.Insert) -> Statement:
     if not isinstance(values, exp.Values):
         raise Unsupported(text, "it has no VALUES", "SELECT the rows first, and INSERT them with VALUES")
     if conflict and str(conflict.args["action"]).upper() != "DO NOTHING":
-        raise Unsupported(
-            text, "it may change a row that is there", "Use ON CONFLICT DO NOTHING, then UPDATE"
-        )
+        raise Unsupported(text, "it may change an existing row", "Use ON CONFLICT DO NOTHING, then UPDATE")
     table = target.this if isinstance(target, exp.Schema) else target
     columns = target.expressions if isinstance(target, exp.Schema) else ()
     rows, count = [], 0
@@ -156,11 +156,11 @@ def _insert(text: str, tree: exp.Insert) -> Statement:
 
 
 def _name(text: str, table: Any) -> str:
-    """The name of a table that stands alone."""
+    """Return the name of a plain table reference. Raises Unsupported for anything else."""
     from sqlglot import exp
 
     if not isinstance(table, exp.Table):
-        raise Unsupported(text, "it is not about a table", "Name the table")
+        raise Unsupported(text, "its target is not a table", "Name the table")
     for part, value in table.args.items():
         if value and part not in {"this", "alias"}:
             _refuse(text, part)
@@ -184,7 +184,7 @@ def _refuse(text: str, part: str) -> NoReturn:
 
 
 def _find(tokens: list[Token], *kinds: str) -> int | None:
-    """Where the first token of these kinds is that stands in no parentheses."""
+    """Return the index of the first token of the given kinds outside parentheses."""
     depth = 0
     for index, token in enumerate(tokens):
         kind = token.token_type.name
@@ -195,5 +195,5 @@ def _find(tokens: list[Token], *kinds: str) -> int | None:
 
 
 def _count(tokens: list[Token]) -> int:
-    """How many values these have."""
+    """Count the placeholders in `tokens`."""
     return sum(token.token_type.name == "PLACEHOLDER" for token in tokens)

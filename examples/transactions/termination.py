@@ -1,11 +1,11 @@
-"""How participants of three-phase commit end a transaction without its coordinator.
+"""The termination protocol of three-phase commit, which finishes a transaction without its coordinator.
 
-The first of them that has missed nothing leads. If one is pre-committed, all that are left become so, and then
-commit; otherwise none can have committed, and they abort. Those that were away ask for the outcome. If all were away,
-they wait until all are back.
+The first participant that has run without interruption becomes the leader. If any participant has pre-committed, the
+remaining ones pre-commit and then commit. Otherwise none can have committed, so they abort. A participant that was down
+asks for the outcome. If all were down, they wait until all have recovered.
 
-After Dale Skeen, "Nonblocking commit protocols" (1981). It takes servers that do not answer for dead, so in a partition
-there may be two leaders, which decide differently.
+Based on Dale Skeen, "Nonblocking commit protocols" (1981). The protocol treats unresponsive servers as dead, so a
+network partition can produce two leaders that decide differently.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from examples.transactions.scheme import Resource
 from rpcfw.crash_points import crash_point
 
 LOOK_S, IDLE_LOOK_S = 1.0, 5.0
-"""How often a participant looks for transactions in doubt, and how often where it knows of none."""
+"""Intervals between checks for in-doubt transactions: normally, and while none are known."""
 T = TypeVar("T")
 _logger = logging.getLogger("examples.transactions")
 
 
 class Termination(Peers):
-    """Ends what the coordinator leaves open. Serve it beside the participant, whose lifetime it has::
+    """Finishes transactions that the coordinator left open. Serve it alongside the participant::
 
         async with Termination("3pc", own.resource, coordinator, others) as termination:
             rpcfw.serve(stock, Participant(own, stock), termination)
 
     Args:
-        scheme: whose transactions it looks after.
-        resource: of the participant. Its name is the participant's place in the order.
-        coordinator: a stub.
-        others: stubs of the other participants, by their names.
+        scheme: the scheme whose transactions are monitored.
+        resource: the participant's resource. Its name determines the participant's rank in leader selection.
+        coordinator: a stub for the coordinator.
+        others: stubs for the other participants, by name.
     """
 
     def __init__(
@@ -56,16 +56,16 @@ class Termination(Peers):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
-        """Begin to look."""
+        """Start monitoring in-doubt transactions."""
         self._tick()
-        work: list[Coroutine[Any, Any, None]] = [self._tick_always(), self._look_always()]
+        work: list[Coroutine[Any, Any, None]] = [self._tick_always(), self._check_always()]
         self._tasks = [asyncio.create_task(one) for one in work]
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Look no more."""
+        """Stop monitoring."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -100,14 +100,14 @@ class Termination(Peers):
             self._tick()
             await asyncio.sleep(DEAD_S / 10)
 
-    async def _look_always(self) -> None:
+    async def _check_always(self) -> None:
         before: set[str] = set()
         while True:
             try:
                 now = await self._database.transact(lambda tables: redo.in_doubt(tables, self._scheme))
                 await asyncio.gather(
-                    *map(self._look, sorted(now & before))
-                )  # younger ones are most likely about to end
+                    *map(self._check, sorted(now & before))
+                )  # newer transactions will probably finish on their own
                 before = now
             except Exception:
                 _logger.exception("transactions in doubt cannot be read")
@@ -117,8 +117,8 @@ class Termination(Peers):
                         await self._operational.wait()
             await asyncio.sleep(LOOK_S)
 
-    async def _look(self, gid: str) -> None:
-        """Leave a transaction to the coordinator if that is there, and to the participants otherwise."""
+    async def _check(self, gid: str) -> None:
+        """Resolve a transaction through the coordinator if it is reachable, and through the participants otherwise."""
         status = await _reach(lambda: rpcfw.with_options(self._coordinator, timeout_s=1.0).status(gid))
         try:
             if status is not None and status.outcome != "open":
@@ -126,7 +126,7 @@ class Termination(Peers):
             elif status is None or self._operational.leader(gid) != COORDINATOR:
                 await self._terminate(gid)
         except Exception:
-            _logger.exception("%s cannot be ended here", gid)
+            _logger.exception("%s could not be finished on this participant", gid)
 
     async def _terminate(self, gid: str) -> None:
         answers = await self._ask(gid, self._others, NOBODY)
@@ -144,7 +144,7 @@ class Termination(Peers):
             await self._end(gid, "committed" if "pre_committed" in standings else "aborted")
 
     async def _lead(self, gid: str, followers: Collection[str]) -> None:
-        """Decide with those that have missed nothing."""
+        """Decide the outcome together with the participants that have run without interruption."""
         if not self._operational.follow(gid, self._name):
             return
         answers = await self._ask(gid, sorted(followers), self._name)
@@ -158,7 +158,7 @@ class Termination(Peers):
             if await self._adopt(gid, answers):
                 return
             if any(answer.standing != "pre_committed" for answer in answers.values()):
-                return  # it follows somebody else
+                return  # a participant follows another leader
         crash_point("participants have answered")
         self._tick()
         if gid in self._operational:  # otherwise it was paused, and others may have decided
@@ -168,7 +168,7 @@ class Termination(Peers):
     async def _ask(
         self, gid: str, names: Collection[str], leader: str, wanted: peers.Standing = "none"
     ) -> dict[str, PeerReport]:
-        """What those of these participants say that are there."""
+        """Query the named participants and return the reports of those that respond."""
 
         async def ask(name: str) -> PeerReport | None:
             return await _reach(lambda: self._others[name].ask(gid, leader, wanted))
@@ -177,7 +177,7 @@ class Termination(Peers):
         return {name: answer for name, answer in zip(names, answers, strict=True) if answer is not None}
 
     async def _adopt(self, gid: str, answers: Mapping[str, PeerReport]) -> bool:
-        """Do what others have done already."""
+        """Apply an outcome that another participant has reached. Return whether there was one."""
         for answer in answers.values():
             if answer.standing == "committed" or answer.standing == "aborted":
                 await self._end(gid, answer.standing)
@@ -193,7 +193,7 @@ class Termination(Peers):
 
 
 async def _reach(call: Callable[[], Awaitable[T]]) -> T | None:
-    """Call until there is an answer. Returns None where somebody seems to be dead."""
+    """Retry a call until it succeeds. Return None if the server is presumed dead."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DEAD_S):
             while True:

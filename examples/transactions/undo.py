@@ -1,7 +1,7 @@
-"""Undo records: rows as they were before and after a branch has changed them, written in the same local transaction.
+"""Undo records, which store rows before and after a branch's changes, in the same local transaction.
 
-An abort gives the rows back as they were, if they are as the transaction has left them. If somebody else has changed
-one since, nothing is overwritten, and an operator has to look. (Seata's scheme AT keeps such images in its undo log.)
+An abort restores the rows, provided that they have not changed since. If another writer has changed one, nothing is
+overwritten and an operator must intervene. Seata's AT mode keeps the same images in its undo log.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ _encoder = json.JSONEncoder(default=lambda data: {"hex": data.hex()}, ensure_asc
 
 
 class RowChange(NamedTuple):
-    """A row, before and after a statement. None where there was none.
+    """A row before and after a statement. None means that the row did not exist.
 
     Attributes:
-        table: that it is in.
+        table: the table that contains the row.
         key: the columns of the table's primary key.
-        columns: all of its columns, in the order of the values in a row.
+        columns: all columns, in the order of the row's values.
     """
 
     table: str
@@ -49,21 +49,21 @@ class RowChange(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Tells the row from all others in its database."""
+        """A name for the row that is unique within its database."""
         return f"{self.table} {packed(self.row_key)}"
 
     def values(self, row: Row, columns: Sequence[str]) -> Row:
-        """What a row has in some of the columns."""
+        """Return the row's values for the given columns."""
         return [row[self.columns.index(column)] for column in columns]
 
     def now(self, tables: Tables) -> Row | None:
-        """The row as it is in the database."""
+        """Read the current row from the database."""
         names = ", ".join(map(quoted, self.columns))
         rows = tables.rows(f"SELECT {names} FROM {quoted(self.table)} WHERE {self._is_it}", *self.row_key)
         return list(rows[0]) if rows else None
 
     def undo(self, tables: Tables) -> None:
-        """Give the row back as it was before."""
+        """Restore the row to its previous state."""
         table, names = quoted(self.table), [quoted(column) for column in self.columns]
         if self.before is None:
             tables.run(f"DELETE FROM {table} WHERE {self._is_it}", *self.row_key)
@@ -80,21 +80,21 @@ class RowChange(NamedTuple):
 
 
 def write(tables: Tables, gid: str, branch: str, changes: Sequence[RowChange]) -> None:
-    """Keep what a branch has changed, in the local transaction that changes it."""
+    """Store a branch's changes. Call this in the local transaction that makes them."""
     if changes:
         [(number,)] = tables.rows("SELECT COALESCE(MAX(number), 0) + 1 FROM undo_records WHERE gid = ?", gid)
         tables.add("undo_records", gid=gid, number=number, branch=branch, changes=packed(changes))
 
 
 def forget(tables: Tables, gid: str, branch: str) -> None:
-    """Let the changes of a branch stand."""
+    """Delete a branch's undo records, which makes its changes permanent."""
     tables.run("DELETE FROM undo_records WHERE gid = ? AND branch = ?", gid, branch)
 
 
 def undo(tables: Tables, gid: str) -> str:
-    """Undo all that a transaction has changed in this database, the last first.
+    """Undo all of a transaction's changes in this database, in reverse order.
 
-    Returns why it cannot, and changes nothing, if somebody else has changed one of the rows since.
+    If another writer has since changed one of the rows, change nothing and return the reason.
     """
     records = tables.rows("SELECT changes FROM undo_records WHERE gid = ? ORDER BY number", gid)
     changes = [RowChange(*one) for (text,) in records for one in json.loads(text, object_hook=_as_bytes)]
@@ -106,10 +106,10 @@ def undo(tables: Tables, gid: str) -> str:
             continue
         if now != packed(first[name]):
             return (
-                f"{name} was changed by somebody else, and is not undone. undo_records has it as it was before: "
-                "set the row to that, then resume, or abandon what this branch has to do"
+                f"{name} was changed by another writer and was not rolled back. Its previous value is in undo_records: "
+                "restore the row and resume the transaction, or abandon it"
             )
-        settled.add(name)  # by an operator
+        settled.add(name)  # already restored by an operator
     for change in reversed(changes):
         if change.name not in settled:
             change.undo(tables)
@@ -118,12 +118,12 @@ def undo(tables: Tables, gid: str) -> str:
 
 
 def quoted(name: str) -> str:
-    """A table or column in a statement, whatever its name is."""
+    """Quote a table or column name."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def packed(value: object) -> str:
-    """Values as text, which differs where their types do."""
+    """Encode values as text. Values of different types have different encodings."""
     return _encoder.encode(value)
 
 

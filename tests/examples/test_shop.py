@@ -25,7 +25,7 @@ def lines(text: str) -> set[str]:
 async def test_a_program_that_cannot_start_is_named_with_its_last_words(tmp_path):
     command = [sys.executable, "-Sc", "raise SystemExit('no database')"]
     async with running("cart", command, {}, tmp_path) as cart:
-        with pytest.raises(ProgramEnded, match="cart ended with 1:\nno database"):
+        with pytest.raises(ProgramEnded, match="cart exited with status 1:\nno database"):
             await cart.printed("serving")
 
 

@@ -1,1 +1,1 @@
-"""The replicated store as real processes that are killed, stopped and cut off from each other."""
+"""A demo that runs the replicated store as real processes, then kills, pauses and partitions them."""

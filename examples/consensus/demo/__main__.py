@@ -1,8 +1,8 @@
-"""A replicated store of real processes under load: its leader is killed, cut off, and its servers are changed.
+"""Run a replicated store under load, kill and partition its leader, and replace a server.
 
     python -m examples.consensus.demo [--nodes 5] [--history FILE]
 
-At the end every write that a client was told of is looked for, and the history of all clients is checked.
+At the end, the demo checks that no acknowledged write was lost and that the history is linearizable.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WRITES_PER_S = 1000.0
 
 
 async def play(nodes: int, rest_s: float, folder: Path, console: Console) -> tuple[Load, Verdict]:
-    """Run the servers, the load and the course of things, and look what came of it."""
+    """Run the servers, the load and the scenario, then verify the results."""
     cluster, timeline = Cluster(folder, nodes, spare=1), Timeline()
     monitor = StatusMonitor(cluster)
     load = Load(cluster.addresses, WRITERS, WRITES_PER_S, random.Random())
@@ -47,22 +47,26 @@ async def play(nodes: int, rest_s: float, folder: Path, console: Console) -> tup
         try:
             async with screen(console, timeline, monitor, counts):
                 await course.play()
-                timeline.begin("Looking for every write")
+                timeline.begin("Verifying all writes")
                 return load, await load.judge()
         finally:
             watching.cancel()
 
 
 def main() -> int:
-    """Play it; 0 when no write was lost and the history is linearizable."""
+    """Run the demo. Return 0 if no write was lost and the history is linearizable."""
     parser = argparse.ArgumentParser(prog="python -m examples.consensus.demo", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--nodes", type=int, choices=range(3, 8, 2), default=3, help="servers: 3, 5 or 7")
     parser.add_argument(
-        "--history", type=Path, metavar="FILE", help="write all operations there, a line each"
+        "--history", type=Path, metavar="FILE", help="write all operations to this file, one per line"
     )
     parser.add_argument(
-        "--rest", type=float, default=3.0, metavar="SECONDS", help="after each event (default: %(default)s)"
+        "--rest",
+        type=float,
+        default=3.0,
+        metavar="SECONDS",
+        help="pause after each event (default: %(default)s)",
     )
     options = parser.parse_args()
     console = Console(highlight=False)

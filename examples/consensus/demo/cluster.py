@@ -1,6 +1,6 @@
-"""The demo's servers: processes that are killed, stopped and started again, and the network between them.
+"""The demo's server processes and the network between them.
 
-Clients reach each server directly; servers reach each other through a relay for each direction.
+Clients connect to the servers directly. Servers connect to each other through one relay per direction.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from examples.processes import ServerProcess
 
 
 class StoreProcess(ServerProcess):
-    """One server, always on the same folder.
+    """A store server that keeps its data directory across restarts.
 
     Attributes:
-        address: where clients reach it, which is also its name in the cluster.
+        address: the address for clients, which is also the server's ID in the cluster.
     """
 
     def __init__(self, name: str, port: int, folder: Path) -> None:
@@ -37,11 +37,11 @@ class StoreProcess(ServerProcess):
 
 
 class Cluster:
-    """Servers n1, n2 and so on. The first `count` found the cluster; others may join it later.
+    """Servers named n1, n2 and so on. The first `count` form the initial cluster, and the rest can join later.
 
     Attributes:
-        servers: by name.
-        folder: for their logs.
+        servers: the servers by name.
+        founders: the names of the initial members.
     """
 
     def __init__(self, folder: Path, count: int, spare: int = 0) -> None:
@@ -53,15 +53,15 @@ class Cluster:
 
     @property
     def addresses(self) -> str:
-        """Of all servers, for clients."""
+        """The comma-separated addresses of all servers."""
         return ",".join(server.address for server in self.servers.values())
 
     def named(self, address: str) -> str:
-        """The name of the server with this address."""
+        """Return the name of the server with this address."""
         return next(name for name, server in self.servers.items() if server.address == address)
 
     async def start(self, *names: str) -> None:
-        """Start servers, again or for the first time."""
+        """Start or restart servers."""
         founders = [self.servers[name].address for name in self.founders]
         await asyncio.gather(
             *(
@@ -78,31 +78,31 @@ class Cluster:
         ]
 
     def state(self, name: str) -> str:
-        """Of a server: up, cut off, paused or killed."""
+        """Return a server's state: up, cut off, paused or killed."""
         state = self.servers[name].state
         return "cut off" if state == "up" and name in self._isolated else state
 
     @property
     def requests(self) -> int:
-        """Calls between the servers until now, where there were few at a time."""
+        """The number of calls between the servers so far. Only accurate under light load."""
         return sum(relay.requests for relay in self._relays.values())
 
     def isolate(self, *names: str) -> None:
-        """Cut the network between these servers and all others."""
+        """Partition the named servers from all others."""
         self._isolated = frozenset(names)
         for (sender, to), relay in self._relays.items():
             if (sender in names) != (to in names):
                 relay.cut()
 
     def heal(self) -> None:
-        """Let the network be whole."""
+        """Remove the partition."""
         self._isolated = frozenset()
         for relay in self._relays.values():
             relay.heal()
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """The founders run, and the network. No process is left on leaving, however that comes about."""
+        """Start the relays and the initial members, and stop them on exit."""
         async with contextlib.AsyncExitStack() as stack:
             for sender, to in itertools.permutations(self.servers, 2):
                 relay = await stack.enter_async_context(Relay(self.servers[to].port))
@@ -112,5 +112,5 @@ class Cluster:
             yield
 
     async def kill(self, *names: str) -> None:
-        """Kill servers at once."""
+        """Kill the named servers immediately."""
         await asyncio.gather(*(self.servers[name].kill() for name in names))

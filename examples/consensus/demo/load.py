@@ -1,7 +1,7 @@
-"""Clients that write and read, and a history of their results, to check that no acknowledged write is lost.
+"""A load generator that records a history, used to check that no acknowledged write is lost.
 
-Most writes go to keys of their own, so that each one that is lost is seen. The others contend for a few keys, with
-reads between them: whether some order explains all results is for the checker of `rpcfw.testing`.
+Most writes use unique keys, so any lost write is detected. The other clients read and write a few contended keys. The
+linearizability checker in `rpcfw.testing` verifies their results.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ TIMEOUT_S = 5.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """What became of the writes.
+    """The result of verifying the history.
 
     Attributes:
-        acknowledged: writes that a client was told to have succeeded.
-        unknown: writes whose outcome no client was told.
-        lost: keys whose write was acknowledged, and that are not there.
-        is_linearizable: whether some order of all operations explains all results.
-        reason: why not, for people.
+        acknowledged: number of writes that were reported as successful.
+        unknown: number of writes with an unknown outcome.
+        lost: keys that are missing although their write was acknowledged.
+        is_linearizable: whether the history is linearizable.
+        reason: a human-readable explanation if it is not.
     """
 
     acknowledged: int
@@ -43,22 +43,22 @@ class Verdict:
 
     @property
     def is_good(self) -> bool:
-        """Whether the store has kept its promises."""
+        """Whether no write was lost and the history is linearizable."""
         return not self.lost and self.is_linearizable
 
 
 class Load:
-    """Clients of a store.
+    """A group of clients that generate load on a store.
 
     Args:
-        servers: their addresses, with commas between them.
-        writers: how many write, each the next one when it has the answer.
-        per_s: writes a second at most, of all writers together.
-        rng: what chance decides here.
+        servers: comma-separated server addresses.
+        writers: number of concurrent writers. Each has one write in progress at a time.
+        per_s: maximum total number of writes per second.
+        rng: the random number generator.
 
     Attributes:
-        history: of all operations.
-        writes: acknowledged so far.
+        history: the record of all operations.
+        writes: number of acknowledged writes so far.
     """
 
     def __init__(self, servers: str, writers: int, per_s: float, rng: random.Random) -> None:
@@ -73,7 +73,7 @@ class Load:
         self._awaited: list[tuple[float, asyncio.Future[float]]] = []
 
     async def run(self) -> None:
-        """Write and read until `stop`, and until the last answers are there."""
+        """Read and write until `stop` is called, then wait for the operations in progress."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._writers):
                 tasks.create_task(self._write(f"w{number}"))
@@ -81,18 +81,18 @@ class Load:
                 tasks.create_task(self._contend(f"c{number}"))
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Stop starting new operations."""
         self._stopping = True
 
     def last_second(self) -> int:
-        """Writes that were acknowledged in the last second."""
+        """Return the number of writes acknowledged in the last second."""
         begun = asyncio.get_running_loop().time() - 1.0
         while self._recent and self._recent[0] < begun:
             self._recent.popleft()
         return len(self._recent)
 
     async def accepted_after(self, moment: float) -> float:
-        """When the first write is acknowledged later than this, by the loop's clock."""
+        """Wait for the first write that is acknowledged after `moment`, and return its event loop time."""
         accepted: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._awaited.append((moment, accepted))
         return await accepted
@@ -122,7 +122,7 @@ class Load:
                     revisions[key] = found.revision
 
     async def do(self, store: Store, client: str, op: str, key: str, *arguments: Any) -> Any:
-        """One operation, written down with what came of it."""
+        """Run one operation and record its result in the history."""
         operation = self.history.begin(client, op, key, arguments)
         method = store.entry if op == "get" else getattr(store, op)
         try:
@@ -151,7 +151,7 @@ class Load:
             self._awaited = [waiting for waiting in self._awaited if not waiting[1].done()]
 
     async def judge(self) -> Verdict:
-        """Read all that was written, and hold it against what the clients were told. Nothing may write any more."""
+        """Read all keys and verify them against the history. All writers must have stopped."""
         written = [operation for operation in self.history if operation.op != "get"]
         reads = {key: self.history.begin("reader", "get", key) for key in {each.key for each in written}}
         async with Store.connect(self._servers, timeout_s=4 * TIMEOUT_S) as store:

@@ -1,4 +1,4 @@
-"""A relay between two servers, which lets the bytes pass or holds them up: a network that can be cut."""
+"""A TCP relay that can hold back traffic to simulate a network partition."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ _CHUNK_BYTES = 2**16
 
 
 class Relay:
-    """Listens on a port of its own, and connects each caller with the target. Use it as ``async with``.
+    """Listens on its own port and forwards each connection to the target port. Use it with ``async with``.
 
-    While it is cut nothing passes, and no connection ends either: as with a cable that is out, each side has to find
-    out by itself. What was sent meanwhile arrives later, as TCP sends it again.
+    While the relay is cut, no data passes and no connection closes, so each side must detect the failure itself. Data
+    sent in the meantime is delivered later, as it would be by TCP retransmission.
 
     Attributes:
-        port: where it listens.
-        requests: pieces of data that callers sent; between servers with nothing to do one for each call.
+        port: the port that the relay listens on.
+        requests: number of chunks received from clients. On an idle cluster, this equals the number of calls.
     """
 
     def __init__(self, port: int) -> None:
@@ -31,15 +31,15 @@ class Relay:
         self._server: asyncio.Server | None = None
 
     def cut(self) -> None:
-        """Let nothing pass."""
+        """Stop forwarding data."""
         self._passes.clear()
 
     def lose_reply(self) -> None:
-        """Let the next request pass, and then nothing."""
+        """Forward the next request, then stop forwarding data."""
         self._is_to_cut = True
 
     def heal(self) -> None:
-        """Let everything pass."""
+        """Resume forwarding data."""
         self._is_to_cut = False
         self._passes.set()
 
@@ -59,7 +59,9 @@ class Relay:
         task = asyncio.current_task()
         assert task is not None
         self._callers.add(task)
-        with contextlib.suppress(OSError, asyncio.CancelledError):  # one side is gone, or the relay ends
+        with contextlib.suppress(
+            OSError, asyncio.CancelledError
+        ):  # a peer disconnected, or the relay is closing
             try:
                 await self._passes.wait()
                 back, there = await asyncio.open_connection("127.0.0.1", self._target)

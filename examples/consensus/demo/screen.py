@@ -1,4 +1,4 @@
-"""What the demo shows while it runs: a live table on a terminal, lines elsewhere. Layout only."""
+"""The demo's live output: a table on a terminal, otherwise plain lines."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _STYLES = {"leader": "bold green", "follower": "", "killed": "red", "cut off": "
 async def screen(
     console: Console, timeline: Timeline, monitor: StatusMonitor, counts: Callable[[], str]
 ) -> AsyncIterator[None]:
-    """Show how all goes until leaving; the last picture stays.
+    """Show live output until the block exits. The last frame remains on screen.
 
     Args:
-        counts: writes and elections until now, in words.
+        counts: a function that returns a summary of the writes and elections so far.
     """
     if not console.is_terminal or console.is_dumb_terminal:
 
@@ -81,7 +81,7 @@ def _table(rows: list[ServerRow]) -> Table:
 
 
 def _role(row: ServerRow) -> str:
-    return row.state if row.state != "up" else "starts" if row.status is None else row.status.role
+    return row.state if row.state != "up" else "starting" if row.status is None else row.status.role
 
 
 def _numbers(row: ServerRow) -> list[str]:

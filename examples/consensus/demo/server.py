@@ -1,4 +1,4 @@
-"""One server process of the demo: a server of the store, which reaches the other ones through relays."""
+"""A store server for the demo. It connects to the other servers through relays."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rpcfw.storage import FileStorage
 
 
 async def serve(address: str, folder: Path, servers: Sequence[str], relays: Mapping[str, str]) -> None:
-    """Serve until the demo ends, and with it this input. Without `servers` wait until a leader adds this one."""
+    """Serve until stdin closes. If `servers` is empty, wait for a leader to add this server."""
 
     def connect(to: str, **options: Any) -> rpcfw.Client:
         return rpcfw.connect(relays.get(to, to), **options)
@@ -32,7 +32,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m examples.consensus.demo.server")
     parser.add_argument("address")
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--servers", default="", help="of a new cluster")
+    parser.add_argument("--servers", default="", help="comma-separated initial members of a new cluster")
     parser.add_argument("--relay", action="append", default=[], metavar="ADDRESS=RELAY")
     options = parser.parse_args()
     relays = dict(relay.split("=", 1) for relay in options.relay)

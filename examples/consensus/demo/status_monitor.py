@@ -1,4 +1,4 @@
-"""Asks the servers for their status all the time, and tells which one leads."""
+"""Poll the status of the servers and identify the leader."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ANSWER_S = 0.5
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerRow:
-    """One server now; `status` is None when it does not answer."""
+    """A snapshot of one server. `status` is None if the server does not respond."""
 
     name: str
     pid: int
@@ -33,7 +33,7 @@ class StatusMonitor:
         self._news = asyncio.Event()
 
     async def watch(self) -> None:
-        """Ask every server, whatever the others do."""
+        """Poll each server independently until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for name in self._told:
                 tasks.create_task(self._ask(name))
@@ -52,7 +52,7 @@ class StatusMonitor:
                 await asyncio.sleep(_ASKED_EVERY_S)
 
     def rows(self) -> list[ServerRow]:
-        """The servers that were started, in the order of their names."""
+        """Return the servers that have been started, ordered by name."""
         return [
             ServerRow(name, server.pid, self._cluster.state(name), self._told[name])
             for name, server in self._cluster.servers.items()
@@ -60,7 +60,7 @@ class StatusMonitor:
         ]
 
     async def leader(self) -> str:
-        """Wait until a server leads that the others can reach. Gives its name."""
+        """Wait for a leader that is not partitioned, and return its name."""
         while True:
             leading = {
                 row.status.term: row.name
@@ -72,7 +72,7 @@ class StatusMonitor:
             await self._news.wait()
 
     async def caught_up(self, name: str) -> None:
-        """Wait until a server has what the leader has committed now."""
+        """Wait until a server has applied everything that the leader has committed so far."""
         leader = self._told[await self.leader()]
         assert leader is not None
         while True:

@@ -1,7 +1,7 @@
-"""Paxos as state machines: no network, no disk, no clock, no asyncio. `server` runs them as services of rpcfw.
+"""Paxos as pure state machines without I/O or clocks. `server` runs them as rpcfw services.
 
-`Acceptor`, `Proposer` and `Learner` are the roles. One decision, where the `take_vows` of an acceptor are synced before
-its reply is passed on::
+The roles are `Acceptor`, `Proposer` and `Learner`. The following decides one value. In a real deployment, an acceptor's
+`take_vows` must be synced to disk before its reply is sent::
 
     proposer = Proposer(Ballot(1, "p1"), acceptors)
     for acceptor in acceptors.values():

@@ -1,4 +1,4 @@
-"""Paxos in the terminal: a decision, a duel of proposers, and its cure. ``python -m examples.consensus.paxos``."""
+"""Show a Paxos decision, a livelock between duelling proposers, and how to resolve it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SHOWN = 2
 
 
 def decision() -> None:
-    """Two proposers want different values, and get the same."""
+    """Show two proposers that propose different values and agree on one."""
     print("One decision. p1's proposal reaches two of three acceptors; p2 does not know that.\n")
     script = Script()
     script.run("acceptors a1 a2 a3")
@@ -21,8 +21,8 @@ def decision() -> None:
 
 
 def duel() -> Script:
-    """Each proposer begins a later ballot just before the other one's proposal arrives."""
-    print("\nA duel. Each begins a later ballot just before the other one's proposal arrives.\n")
+    """Show a livelock in which each proposer starts a higher ballot just before the other's proposal arrives."""
+    print("\nDuelling proposers. Each starts a higher ballot just before the other's proposal arrives.\n")
     script = Script()
     script.run("acceptors a1 a2 a3")
     print(script.run("prepare p1"), end="")
@@ -36,20 +36,20 @@ def duel() -> Script:
 
 
 def round_trips(told: str) -> str:
-    """Without the reasons, which the first part of the story gives."""
+    """Remove the indented explanations, which the first example already shows."""
     return "".join(line for line in told.splitlines(keepends=True) if not line.startswith(" "))
 
 
 def cure(script: Script) -> None:
-    """Only one of them proposes."""
-    print("\nThe cure. p1 is the distinguished proposer, and p2 keeps still.\n")
+    """Resolve the livelock by letting only one proposer propose."""
+    print("\nThe solution. p1 is the distinguished proposer, and p2 stops proposing.\n")
     before = script.round_trips
     print(round_trips(script.run("prepare p1") + script.run("accept p1 tea")), end="")
     print(f"  chosen: {script.value}, after {script.round_trips - before} round trips")
 
 
 def main() -> None:
-    """Tell it all."""
+    """Run all three examples."""
     argparse.ArgumentParser(prog="python -m examples.consensus.paxos", description=__doc__).parse_args()
     decision()
     cure(duel())

@@ -1,4 +1,4 @@
-"""The acceptor: what it promises and accepts, and what of that has to be on disk before anybody is told."""
+"""The acceptor role, and the state that it must persist before replying."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import TypeAlias
 from examples.consensus.paxos.messages import AcceptReply, Ballot, Prepare, PrepareReply, Proposal
 
 Vow: TypeAlias = Ballot | Proposal
-"""What an acceptor must never forget: a promise, or a proposal that it has accepted."""
+"""A durable record of an acceptor: a promise or an accepted proposal."""
 
 
 class Acceptor:
-    """One vote for each slot.
+    """A Paxos acceptor, with one vote per slot.
 
-    After each message, write what `take_vows` gives. A reply may leave once that is synced, with all that was taken
-    before it: a repeated message has nothing new to write, and vouches for the same.
+    After each message, write the result of `take_vows` to disk. Send the reply only once those and all earlier vows are
+    synced. A duplicate message produces no new vows, but its reply depends on the earlier ones.
 
     Args:
-        vows: what its disk holds, in the order in which it was written.
+        vows: the vows read from disk, in the order they were written.
     """
 
     def __init__(self, name: str, vows: Iterable[Vow] = ()) -> None:
@@ -30,7 +30,7 @@ class Acceptor:
         self._unwritten: list[Vow] = []
 
     def on_prepare(self, prepare: Prepare) -> PrepareReply:
-        """Promise, unless a later ballot has the promise."""
+        """Make a promise, unless a higher ballot has already been promised."""
         if prepare.ballot < self.promised:
             return PrepareReply(self.name, prepare.ballot, self.promised)
         if prepare.ballot > self.promised:
@@ -40,13 +40,13 @@ class Acceptor:
         return PrepareReply(self.name, prepare.ballot, self.promised, tuple(accepted))
 
     def on_proposal(self, proposal: Proposal) -> AcceptReply:
-        """Accept, unless a later ballot has the promise."""
+        """Accept a proposal, unless a higher ballot has already been promised."""
         if proposal.ballot >= self.promised and self.accepted.get(proposal.slot) != proposal:
             self._vow(proposal)
         return AcceptReply(self.name, proposal, self.promised)
 
     def take_vows(self) -> list[Vow]:
-        """What has to be written since the last time."""
+        """Return and clear the vows that have not been written yet."""
         vows, self._unwritten = self._unwritten, []
         return vows
 

@@ -1,4 +1,4 @@
-"""An acceptor that can be called."""
+"""The acceptor as an RPC service."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from examples.consensus.paxos.messages import AcceptReply, Ballot, Prepare, Prep
 
 
 class DurableAcceptor(AcceptorService):
-    """Syncs what it vows before it answers."""
+    """An acceptor that syncs its state to disk before it replies."""
 
     def __init__(self, name: str, journal: Journal) -> None:
         self._acceptor = Acceptor(name, journal.vows)
@@ -17,7 +17,7 @@ class DurableAcceptor(AcceptorService):
 
     @property
     def promised(self) -> Ballot:
-        """The latest ballot."""
+        """The highest ballot promised so far."""
         return self._acceptor.promised
 
     async def prepare(self, prepare: Prepare) -> PrepareReply:

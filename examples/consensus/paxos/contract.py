@@ -1,4 +1,4 @@
-"""The three roles as services. The messages are those of the state machines."""
+"""The service interfaces of the three roles. They use the same messages as the state machines."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from examples.consensus.paxos.messages import AcceptReply, Chosen, Prepare, Prep
 Slot = Annotated[int, Field(ge=1)]
 WaitS = Annotated[float, Field(ge=0, le=60)]
 Value = Annotated[str, Field(max_length=16_384)]
-"""A value that may be proposed. It has a bound, as a majority has to accept the messages that hold it."""
+"""A value that can be proposed. Its length is limited so that messages stay within the acceptors' size limits."""
 
 
 @rpcfw.service("paxos.Acceptor")
 class AcceptorService(Protocol):
-    """Votes. Its answers are on its disk before they leave."""
+    """The acceptor role. Its state is synced to disk before each reply."""
 
     @rpcfw.idempotent
     async def prepare(self, prepare: Prepare) -> PrepareReply:
-        """Ask for the promise to accept nothing of earlier ballots."""
+        """Request a promise not to accept proposals from lower ballots."""
         ...
 
     @rpcfw.idempotent
     async def accept(self, proposal: Proposal) -> AcceptReply:
-        """Ask to accept a proposal."""
+        """Ask the acceptor to accept a proposal."""
         ...
 
 
 @rpcfw.service("paxos.Learner")
 class LearnerService(Protocol):
-    """Knows what was chosen, perhaps a little late."""
+    """The learner role. It reports the chosen values, possibly with a short delay."""
 
     @rpcfw.idempotent
     async def chosen(self, first_slot: Slot = 1, wait_s: WaitS = 0.0) -> list[Chosen]:
-        """The values from a slot on, without gaps, as many as fit. Waits up to `wait_s` for the first one."""
+        """Return a batch of consecutive values starting at `first_slot`. Wait up to `wait_s` for the first one."""
         ...
 
 
 @rpcfw.service("paxos.Proposer")
 class ProposerService(Protocol):
-    """Has values chosen. Any server may be asked; it passes the call on to the distinguished proposer."""
+    """The proposer role. Any server accepts calls and forwards them to the distinguished proposer."""
 
     @rpcfw.method(timeout_s=10.0)
     async def propose(self, value: Value) -> int:
-        """Have a value chosen; gives its slot.
+        """Propose a value and return the slot for which it was chosen.
 
-        After an error it may still be chosen. To propose it again, use values that show whether the first attempt was
-        chosen, as by an order's id.
+        After an error, the value may still be chosen. To retry safely, include an ID in the value so that you can
+        detect duplicates.
         """
         ...

@@ -1,6 +1,6 @@
-"""The few operations on files that a journal needs, and the machine's own disk by them.
+"""The file operations that a journal needs, and their implementation on a real disk.
 
-`rpcfw.testing.Disk` has the same ones, so that a journal is tested on a disk that loses power.
+`rpcfw.testing.Disk` has the same interface, so journals can be tested against simulated power failures.
 """
 
 from __future__ import annotations
@@ -15,40 +15,40 @@ class File(Protocol):
     """An open file."""
 
     def read(self) -> bytes:
-        """All of it."""
+        """Return the whole content."""
         ...
 
     def append(self, data: bytes) -> object:
-        """Write at the end."""
+        """Append data to the file."""
         ...
 
     def truncate(self, size: int) -> None:
-        """Cut it."""
+        """Truncate the file to `size` bytes."""
         ...
 
     def fsync(self) -> None:
-        """Bring it to the disk."""
+        """Sync the file to disk."""
         ...
 
     def close(self) -> None:
-        """Close it."""
+        """Close the file."""
         ...
 
 
 class Folder(Protocol):
-    """A place for files."""
+    """A directory."""
 
     def open(self, name: str) -> File:
-        """Open a file; a missing one is created."""
+        """Open a file, creating it if necessary."""
         ...
 
     def fsync_dir(self) -> None:
-        """Bring the names of new files to the disk."""
+        """Sync the directory entries to disk."""
         ...
 
 
 class DiskFile:
-    """A file of the machine. It belongs to this process until it ends."""
+    """A real file, locked exclusively while it is open."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a+b", buffering=0)
@@ -80,7 +80,7 @@ class DiskFile:
 
 
 class DiskFolder:
-    """A folder of the machine; a missing one is created."""
+    """A real directory, created if it does not exist."""
 
     def __init__(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True)

@@ -1,8 +1,7 @@
-"""A server's journal: its vows, and what it knows to be chosen, as lines with a checksum.
+"""A server's journal of promises, accepted proposals and chosen values, stored as checksummed lines.
 
-A line is `CHECKSUM SYNCED RECORD`: a CRC-32 of the rest, how many bytes were synced when it was written, and JSON.
-After a crash the end may be torn, and is cut off. A broken line that a later one knows to be synced means
-that vows are lost.
+Each line is `CHECKSUM SYNCED RECORD`: a CRC-32 of the rest, the number of bytes synced when it was written, and JSON. A
+torn tail after a crash is truncated. If a later line shows that a corrupt line had been synced, data has been lost.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ FORMAT = 1
 
 
 class JournalDamaged(RuntimeError):
-    """What was synced is not there any more, or cannot be read. The server must not vote again."""
+    """Synced data is missing or unreadable. The server must not vote again."""
 
 
 class Journal:
-    """Opens the journal in a folder.
+    """The journal in a directory.
 
     Attributes:
-        vows: what it held when it was opened.
-        chosen: the same, of values.
+        vows: the promises and accepted proposals that were read when it was opened.
+        chosen: the chosen values that were read when it was opened.
     """
 
     def __init__(self, folder: Folder, name: str = "paxos.journal") -> None:
@@ -47,10 +46,10 @@ class Journal:
         self._synced = self._size
 
     async def save(self, vows: Iterable[Vow]) -> None:
-        """Write vows, and wait until they and all earlier ones are synced. Calls at the same time share a sync.
+        """Write vows, and wait until they and all earlier ones are synced. Concurrent calls share a sync.
 
         Raises:
-            JournalDamaged: the disk has failed, now or before: nobody knows what it has kept.
+            JournalDamaged: this or an earlier write failed, so the state on disk is unknown.
         """
         for vow in vows:
             if isinstance(vow, Proposal):
@@ -71,11 +70,11 @@ class Journal:
                 self._synced = size
 
     def note(self, chosen: Chosen) -> None:
-        """Write what was chosen. Nobody waits for that: it can be learned again."""
+        """Write a chosen value without syncing. If it is lost, it can be learned again."""
         self._append({"chosen": [chosen.slot, chosen.value]})
 
     def close(self) -> None:
-        """Let another one open it."""
+        """Close the file and release its lock."""
         self._file.close()
 
     def _check(self) -> None:
@@ -96,7 +95,7 @@ class Journal:
         self._size += len(data)
 
     def _read(self, name: str, data: bytes) -> int:
-        """Take the records; gives where the good ones end."""
+        """Load the records and return the offset at which the valid ones end."""
         end = at = 0
         is_torn = False
         for line in data.splitlines(keepends=True):
@@ -109,7 +108,7 @@ class Journal:
                 end = at
             elif found[0] > end:
                 raise JournalDamaged(
-                    f"{name} is damaged at byte {end}, which was synced: this server has lost vows"
+                    f"{name} is damaged at byte {end}, which was synced: this server has lost its votes"
                 )
         return end
 
@@ -128,7 +127,7 @@ class Journal:
 
 
 def _parse(line: bytes) -> tuple[int, dict[str, list[object]]] | None:
-    """How much was synced, and the record; None if it is not whole."""
+    """Return the synced size and the record in a line, or None if the line is incomplete or corrupt."""
     checksum, _, rest = line.rstrip(b"\n").partition(b" ")
     if not line.endswith(b"\n") or checksum != b"%08x" % zlib.crc32(rest):
         return None

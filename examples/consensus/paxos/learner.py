@@ -1,4 +1,4 @@
-"""The learner: finds out what was chosen, from the acceptors or from another learner."""
+"""The learner role, which discovers chosen values from the acceptors or from another learner."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from examples.consensus.paxos.messages import AcceptReply, Ballot, Chosen
 
 
 class TwoValuesChosen(RuntimeError):
-    """A slot has two values: some acceptor has forgotten what it had promised. Nothing here can be trusted any more."""
+    """Two values were chosen for one slot. An acceptor has lost a promise, so the state cannot be trusted."""
 
 
 class Learner:
-    """What was chosen, as far as it knows.
+    """Tracks the values that are known to be chosen.
 
     Args:
-        acceptors: how many there are.
-        chosen: what it knew before a restart.
+        acceptors: the number of acceptors.
+        chosen: the values learned before a restart.
     """
 
     def __init__(self, acceptors: int, chosen: Iterable[Chosen] = ()) -> None:
@@ -28,7 +28,7 @@ class Learner:
             self.on_chosen(each)
 
     def on_reply(self, reply: AcceptReply) -> Chosen | None:
-        """Count an acceptor's vote; gives the value if this one made it chosen."""
+        """Count an acceptor's vote. Return the chosen value if this vote completed a majority."""
         slot = reply.proposal.slot
         if not reply.granted or slot in self.chosen:
             return None
@@ -41,10 +41,10 @@ class Learner:
         return chosen
 
     def on_chosen(self, chosen: Chosen) -> bool:
-        """Learn from another learner; False if it is known.
+        """Record a value from another learner. Return False if it was already known.
 
         Raises:
-            TwoValuesChosen: this learner knows another value.
+            TwoValuesChosen: a different value is already known for the slot.
         """
         known = self.chosen.get(chosen.slot)
         if known is not None:
@@ -60,7 +60,7 @@ class Learner:
         return True
 
     def since(self, slot: int, most_characters: int = 250_000) -> list[Chosen]:
-        """What was chosen from a slot on, without a gap: at least one value if it has any, and no more than fit."""
+        """Return consecutive values starting at `slot`, up to a size limit. The first value is always included."""
         found: list[Chosen] = []
         for each in range(slot, self.first_unknown):
             chosen = self.chosen[each]

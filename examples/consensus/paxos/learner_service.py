@@ -1,7 +1,7 @@
-"""A learner that can be called, and that follows the learners of the other servers.
+"""The learner as an RPC service that follows the learners on the other servers.
 
-It always has a question open at each of them: what was chosen after what I know? So it learns of a value as soon as
-another one does, catches up after it was away, and notices who does not answer.
+It long-polls each of them for new values. This lets it learn values promptly, catch up after downtime and detect
+unreachable servers.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ PAUSE_S = 0.1
 
 
 class FollowingLearner(LearnerService):
-    """Knows what was chosen, and which of the other servers answer.
+    """A learner that also tracks which other servers are reachable.
 
     Args:
-        others: their learners, by name.
+        others: the learners on the other servers, by name.
     """
 
     def __init__(self, others: Mapping[str, LearnerService], journal: Journal) -> None:
@@ -35,11 +35,11 @@ class FollowingLearner(LearnerService):
 
     @property
     def first_unknown(self) -> int:
-        """The first slot whose value it does not know."""
+        """The first slot whose value is not known."""
         return self._learner.first_unknown
 
     def value(self, slot: int) -> Chosen | None:
-        """What was chosen for a slot, if it knows."""
+        """Return the value chosen for a slot, or None if it is not known."""
         return self._learner.chosen.get(slot)
 
     async def chosen(self, first_slot: int = 1, wait_s: float = 0.0) -> list[Chosen]:
@@ -63,7 +63,7 @@ class FollowingLearner(LearnerService):
         self._news = asyncio.Event()
 
     async def follow(self, name: str) -> None:
-        """Learn from another server for ever."""
+        """Learn values from another server until cancelled."""
         while True:
             try:
                 values = await self._others[name].chosen(self.first_unknown, WAIT_S)

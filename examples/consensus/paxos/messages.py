@@ -1,6 +1,7 @@
-"""The messages between proposers, acceptors and learners, as plain dataclasses.
+"""The messages exchanged by proposers, acceptors and learners.
 
-Names follow Lamport, "Paxos Made Simple" (2001). A decision has a slot: a single one is slot 1, a log has many.
+The names follow Lamport, "Paxos Made Simple" (2001). Each decision has a slot. A single decision uses slot 1, and a log
+uses many.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, order=True)
 class Ballot:
-    """The number of an attempt. No two proposers have the same one, and of two attempts the later one is greater."""
+    """A ballot number. Each is unique to one proposer, and later attempts have higher numbers."""
 
     round: int = 0
     proposer: str = ""
 
     def next(self, proposer: str) -> Ballot:
-        """A greater one, for this proposer."""
+        """Return a higher ballot for `proposer`."""
         return Ballot(self.round + 1, proposer)
 
     def __str__(self) -> str:
@@ -25,7 +26,7 @@ class Ballot:
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """A value for a slot, which an acceptor is asked to accept: phase 2a. Without a value it is a no-op."""
+    """Phase 2a: a request to accept a value for a slot. A value of None is a no-op."""
 
     slot: int
     ballot: Ballot
@@ -34,7 +35,7 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Asks for the promise to accept nothing of earlier ballots: phase 1a. It holds for all slots."""
+    """Phase 1a: a request for a promise not to accept lower ballots. The promise covers all slots."""
 
     ballot: Ballot
     first_slot: int = 1
@@ -42,12 +43,12 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class PrepareReply:
-    """The answer: phase 1b.
+    """Phase 1b: the reply to `Prepare`.
 
     Attributes:
-        ballot: what was asked for.
-        promised: the same, or a later one that the acceptor has promised before.
-        accepted: of each slot from the first one asked for on, the latest proposal that the acceptor has accepted.
+        ballot: the requested ballot.
+        promised: the requested ballot, or a higher one that the acceptor had already promised.
+        accepted: the latest accepted proposal for each slot, starting at the requested first slot.
     """
 
     sender: str
@@ -57,13 +58,13 @@ class PrepareReply:
 
     @property
     def granted(self) -> bool:
-        """Whether this is a promise."""
+        """Whether the acceptor made the promise."""
         return self.promised == self.ballot
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptReply:
-    """What became of a proposal: phase 2b. `promised` is the acceptor's latest ballot."""
+    """Phase 2b: the reply to a `Proposal`. `promised` is the acceptor's highest ballot."""
 
     sender: str
     proposal: Proposal
@@ -71,12 +72,12 @@ class AcceptReply:
 
     @property
     def ballot(self) -> Ballot:
-        """The proposal's."""
+        """The ballot of the proposal."""
         return self.proposal.ballot
 
     @property
     def granted(self) -> bool:
-        """Whether the acceptor has accepted it."""
+        """Whether the acceptor accepted the proposal."""
         return self.promised == self.ballot
 
 

@@ -1,7 +1,7 @@
-"""The proposer: one ballot, from the question who promises to the values it proposes.
+"""The proposer role for a single ballot, from collecting promises to proposing values.
 
-For a single decision: `prepare`, then `propose(1, value)`. For a log (Multi-Paxos) the same promises serve all slots:
-`fill_gaps` first, then `append` for each command.
+For a single decision, send `prepare` and then `propose(1, value)`. For a log (Multi-Paxos), the same promises cover all
+slots: call `fill_gaps` first, then `append` for each command.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from examples.consensus.paxos.messages import AcceptReply, Ballot, Prepare, Prep
 
 
 class Proposer:
-    """What one proposer does in one ballot. After it was overtaken it needs a later one.
+    """A proposer's state in one ballot. If a higher ballot overtakes it, create a new one.
 
     Args:
-        ballot: never used before, not even before a restart. Where the proposer's own acceptor is the first to promise
-            it, durably, `acceptor.promised.next(name)` is such a ballot.
-        acceptors: the names of all of them, up or not.
-        first_slot: what was chosen for all earlier ones is known.
+        ballot: a ballot that has never been used, even before a restart. `acceptor.promised.next(name)` qualifies if
+            the proposer's own acceptor durably promises it first.
+        acceptors: the names of all acceptors, including those that are down.
+        first_slot: the first slot whose value is not known.
     """
 
     def __init__(self, ballot: Ballot, acceptors: Collection[str], first_slot: int = 1) -> None:
@@ -33,11 +33,11 @@ class Proposer:
 
     @property
     def is_prepared(self) -> bool:
-        """Whether a majority has promised, so that it may propose."""
+        """Whether a majority has promised, which is required before proposing."""
         return len(self.promises) >= self._majority
 
     def on_reply(self, reply: PrepareReply | AcceptReply) -> None:
-        """Take an answer. Late and repeated ones do no harm."""
+        """Process a reply. Late and duplicate replies are harmless."""
         if reply.ballot != self.ballot:
             return
         if not reply.granted:
@@ -50,15 +50,15 @@ class Proposer:
                 self._next_slot = max(self._next_slot, proposal.slot + 1)
 
     def may_be_chosen(self, slot: int) -> Proposal | None:
-        """The only proposal of an earlier ballot that can have been chosen, or can still be; None if none can.
+        """Return the only earlier proposal that may have been chosen for a slot, or None if there is none.
 
-        If a majority has accepted a value, one of its members is among those that promised, for two majorities meet.
-        Several may tell of a value: each ballot has kept to this rule, so the latest one has the value that counts.
+        Any two majorities overlap, so if a majority accepted a value, at least one promise reports it. If promises
+        report several values, the one with the highest ballot applies, because every ballot followed this rule.
         """
         return self._earlier.get(slot)
 
     def propose(self, slot: int, value: str | None) -> Proposal:
-        """Propose a value for a slot, or in its place the one that may have been chosen."""
+        """Propose `value` for a slot, or the earlier value if one may already have been chosen."""
         if not self.is_prepared:
             raise RuntimeError(
                 f"{self.ballot} has {len(self.promises)} of the {self._majority} promises that it needs to propose"
@@ -74,9 +74,9 @@ class Proposer:
         return self.proposals[slot]
 
     def fill_gaps(self) -> list[Proposal]:
-        """Finish what earlier ballots have begun: each slot gets the value that may have been chosen, or a no-op."""
+        """Complete the slots of earlier ballots, each with the value that may have been chosen or with a no-op."""
         return [self.propose(slot, None) for slot in range(self.prepare.first_slot, self._next_slot)]
 
     def append(self, value: str) -> Proposal:
-        """Propose a value for the first slot for which nobody has proposed any."""
+        """Propose a value for the next unused slot."""
         return self.propose(self._next_slot, value)

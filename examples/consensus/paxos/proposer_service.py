@@ -1,6 +1,6 @@
-"""A proposer that can be called. The distinguished one is the first server, by name, of those that answer.
+"""The proposer as an RPC service. The distinguished proposer is the first reachable server in name order.
 
-Two servers may take themselves for it for a while. Then they duel, which delays decisions and harms nothing.
+Two servers may briefly both act as the distinguished proposer. This delays decisions but does not affect safety.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from examples.consensus.paxos.messages import AcceptReply, Ballot, PrepareReply,
 from examples.consensus.paxos.proposer import Proposer
 
 MOST_OPEN = 32
-"""Slots without a value at a time. What acceptors have to say of them after a failure has to fit a message."""
+"""Maximum number of undecided slots. After a failure, an acceptor's report on them must fit into one message."""
 PAUSE_S = 0.05
-"""Before it asks again, at most: a random part of it, so that of two proposers one is first."""
+"""Maximum delay before a retry. The actual delay is random, to break ties between proposers."""
 Reply = TypeVar("Reply", PrepareReply, AcceptReply)
 
 
 class DistinguishedProposer(ProposerService):
-    """Proposes, if its server is the first one that answers, and otherwise asks that one.
+    """Proposes values if this is the first reachable server, and otherwise forwards them to that server.
 
     Args:
-        acceptors: by name, this server's own among them.
-        others: the proposers of the other servers.
-        start: begins a task that outlives the call; an error in one of them ends the server.
+        acceptors: all acceptors by name, including this server's.
+        others: the proposers on the other servers.
+        start: starts a task that outlives the call. An error in such a task stops the server.
     """
 
-    def __init__(  # noqa: PLR0913  # what it is made of, one each
+    def __init__(  # noqa: PLR0913  # one parameter per collaborator
         self,
         name: str,
         acceptors: Mapping[str, AcceptorService],
@@ -69,12 +69,12 @@ class DistinguishedProposer(ProposerService):
                 raise
             proposal = proposer.append(value)
             self._open[proposal.slot] = value
-            # Its slot must not stay empty because a caller has gone: later ones would wait for it.
+            # Fill the slot even if the caller is cancelled, because later slots would wait for it.
             if await asyncio.shield(self._start(self._settle(proposer, proposal, value))):
                 return proposal.slot
 
     async def _settle(self, proposer: Proposer, proposal: Proposal, value: str) -> bool:
-        """Have a value chosen for a slot. True if it is this one. Until then the value may have no other slot."""
+        """Decide a slot and return whether `value` was chosen. Until then, `value` must not get another slot."""
         slot = proposal.slot
         try:
             while True:
@@ -82,24 +82,24 @@ class DistinguishedProposer(ProposerService):
                 chosen = self._learner.value(slot)
                 if chosen is not None:
                     return chosen.value == value
-                proposer = await self._prepared()  # which proposes it again, unless a value is known by now
+                proposer = await self._prepared()  # proposes it again unless the slot is decided by now
                 proposal = proposer.proposals.get(slot, proposal)
         finally:
             del self._open[slot]
             self._room.release()
 
     async def _prepared(self) -> Proposer:
-        """The proposer of a ballot that a majority has promised, as far as is known."""
+        """Return a proposer whose ballot a majority has promised and that is not known to be overtaken."""
         async with self._preparing:
             while self._proposer is None or self._proposer.overtaken_by is not None:
                 self._proposer = await self._prepare()
             return self._proposer
 
     async def _prepare(self) -> Proposer | None:
-        """Phase 1, once for all slots, and the end of what earlier ballots have begun."""
+        """Run phase 1 for all slots, then complete the slots of earlier ballots."""
         ballot = max(self._highest, self._own.promised).next(self._name)
         proposer = Proposer(ballot, self._acceptors, self._learner.first_unknown)
-        # Once the own acceptor has synced its promise, no restart uses this ballot again.
+        # Once the local acceptor has synced its promise, this ballot cannot be reused after a restart.
         proposer.on_reply(await self._own.prepare(proposer.prepare))
 
         def is_over(reply: PrepareReply) -> bool:
@@ -118,7 +118,7 @@ class DistinguishedProposer(ProposerService):
         return proposer
 
     async def _decide(self, proposer: Proposer, proposal: Proposal) -> None:
-        """Phase 2, until the slot has a value or a later ballot is in the way."""
+        """Run phase 2 until the slot is decided or a higher ballot overtakes this one."""
 
         def is_over(reply: AcceptReply) -> bool:
             proposer.on_reply(reply)
@@ -135,7 +135,7 @@ class DistinguishedProposer(ProposerService):
         question: Callable[[AcceptorService], Coroutine[Any, Any, Reply]],
         is_over: Callable[[Reply], bool],
     ) -> bool:
-        """Ask all acceptors, and return True as soon as `is_over` does for a reply. The other calls go on."""
+        """Call all acceptors, and return True as soon as a reply satisfies `is_over`. The other calls continue."""
         tasks = [self._start(_answer(question(acceptor))) for acceptor in self._acceptors.values()]
         for answer in asyncio.as_completed(tasks):
             reply = await answer
@@ -148,7 +148,7 @@ class DistinguishedProposer(ProposerService):
 
 
 async def _answer(question: Coroutine[Any, Any, Reply]) -> Reply | None:
-    """The answer, or None where nobody answers."""
+    """Return the reply, or None if the call fails."""
     try:
         return await question
     except rpcfw.RpcError:

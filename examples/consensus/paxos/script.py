@@ -1,11 +1,11 @@
-"""Plays Paxos by commands, and tells each round trip in a line: for the story in the terminal, and for scenarios.
+"""Run Paxos from text commands and describe each round trip. Used by the demo and the test scenarios.
 
-| command | what it does |
+| Command | Effect |
 |---|---|
-| `acceptors a1 a2 a3` | starts them |
-| `prepare p1`, `prepare p1 a1 a2` | a proposer begins a later ballot; only these acceptors hear of it |
-| `accept p1 tea`, `accept p1 tea a1` | it proposes a value, or the one that may have been chosen, and says why |
-| `restart a1` | an acceptor starts again from what it has synced |
+| `acceptors a1 a2 a3` | starts the acceptors |
+| `prepare p1`, `prepare p1 a1 a2` | starts a higher ballot, optionally sent only to the listed acceptors |
+| `accept p1 tea`, `accept p1 tea a1` | proposes a value, or one that may have been chosen, and explains why |
+| `restart a1` | restarts an acceptor from its synced state |
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ Reply = TypeVar("Reply", PrepareReply, AcceptReply)
 
 
 class Script:
-    """Proposers, acceptors and a learner; one decision.
+    """Proposers, acceptors and a learner that decide a single value.
 
     Attributes:
-        round_trips: how many there were.
+        round_trips: the number of round trips so far.
     """
 
     def __init__(self) -> None:
@@ -39,12 +39,12 @@ class Script:
 
     @property
     def value(self) -> str | None:
-        """What was chosen, if anything was."""
+        """The chosen value, or None if none has been chosen."""
         chosen = self.learner.chosen.get(SLOT)
         return None if chosen is None else chosen.value
 
     def run(self, line: str) -> str:
-        """Do what a command says, and tell what came of it."""
+        """Run a command and return its output."""
         name, *words = line.split()
         commands: dict[str, Callable[..., None]] = {
             "acceptors": self._start,
@@ -87,7 +87,7 @@ class Script:
                 self._said.append(f"  chosen: {self.value}")
 
     def _ask(self, reached: Iterable[str], question: Callable[[Acceptor], Reply]) -> list[Reply]:
-        """One round trip. What an acceptor vows is on its disk before it answers."""
+        """Run one round trip. Each acceptor persists its state before it replies."""
         self.round_trips += 1
         replies = []
         for name in reached or self.acceptors:
@@ -98,7 +98,7 @@ class Script:
         return replies
 
     def _tell(self, name: str, message: str, replies: Iterable[PrepareReply | AcceptReply]) -> None:
-        """A line for all acceptors with the same answer."""
+        """Deliver the replies and add one output line per distinct reply."""
         answers: dict[str, list[str]] = {}
         for reply in replies:
             self.proposers[name].on_reply(reply)
@@ -108,7 +108,7 @@ class Script:
 
 
 def answer(reply: PrepareReply | AcceptReply) -> str:
-    """An acceptor's answer in words."""
+    """Describe an acceptor's reply."""
     if not reply.granted:
         return f"refused, has promised {reply.promised}"
     if isinstance(reply, AcceptReply):
@@ -117,7 +117,7 @@ def answer(reply: PrepareReply | AcceptReply) -> str:
 
 
 def explain(proposer: Proposer, name: str, value: str) -> list[str]:
-    """Why a proposer proposes what it does, step by step."""
+    """Explain step by step why a proposer selects its value."""
     lines = [
         f"{promise.sender} has accepted {proposal.value} in {proposal.ballot}"
         for promise in proposer.promises.values()

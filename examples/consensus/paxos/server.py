@@ -1,4 +1,7 @@
-"""A server with the three roles: ``python -m examples.consensus.paxos.server NAME FOLDER n1=tcp://... n2=tcp://...``."""
+"""Run a server with all three Paxos roles.
+
+``python -m examples.consensus.paxos.server NAME FOLDER n1=tcp://... n2=tcp://...``
+"""
 
 from __future__ import annotations
 
@@ -20,10 +23,10 @@ from examples.consensus.paxos.learner_service import FollowingLearner
 from examples.consensus.paxos.proposer_service import DistinguishedProposer
 
 ANSWER_S = 1.0
-"""A server that takes longer is taken for dead."""
+"""A server that takes longer than this to respond is presumed dead."""
 OPTIONS = rpcfw.ConnectionOptions(
-    attempt_s=0.3,  # a host without power refuses no connection
-    first_backoff_s=0.05,  # a server that comes back is needed at once
+    attempt_s=0.3,  # connections to a powered-off host hang instead of being refused
+    first_backoff_s=0.05,  # reconnect quickly when a server recovers
     max_backoff_s=0.2,
 )
 
@@ -32,11 +35,11 @@ OPTIONS = rpcfw.ConnectionOptions(
 async def serving(
     name: str, endpoints: Mapping[str, str], folder: Folder, rng: random.Random, listen: str | None = None
 ) -> AsyncIterator[rpcfw.Server]:
-    """Run one of the servers in `endpoints`. A fatal error, such as one of its disk, ends the block.
+    """Run one of the servers in `endpoints`. A fatal error, such as a disk failure, aborts the block.
 
     Args:
-        folder: for its journal, and for nothing else.
-        listen: where to listen, if that is not its endpoint.
+        folder: a directory used only for the journal.
+        listen: the address to listen on. Defaults to the server's endpoint.
     """
     async with contextlib.AsyncExitStack() as stack:
         journal = stack.enter_context(contextlib.closing(Journal(folder)))
@@ -75,13 +78,13 @@ async def run(name: str, endpoints: Mapping[str, str], folder: Path) -> None:
 def main() -> None:
     """Read the command line and serve."""
     parser = argparse.ArgumentParser(prog="python -m examples.consensus.paxos.server", description=__doc__)
-    parser.add_argument("name", help="which of the servers this is")
-    parser.add_argument("folder", type=Path, help="for its journal; each server has its own")
-    parser.add_argument("servers", nargs="+", metavar="NAME=URL", help="all servers, this one too")
+    parser.add_argument("name", help="name of this server")
+    parser.add_argument("folder", type=Path, help="journal directory; each server needs its own")
+    parser.add_argument("servers", nargs="+", metavar="NAME=URL", help="all servers, including this one")
     options = parser.parse_args()
     endpoints = dict(server.partition("=")[::2] for server in options.servers)
     if options.name not in endpoints:
-        parser.error(f"{options.name!r} is none of the servers {', '.join(endpoints)}")
+        parser.error(f"{options.name!r} is not one of the servers {', '.join(endpoints)}")
     reason: BaseException | None = None
     try:
         for endpoint in endpoints.values():

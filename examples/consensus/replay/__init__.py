@@ -1,1 +1,1 @@
-"""Plays text scenarios on Raft's core, and writes a page that replays them step by step."""
+"""Run text scenarios on the Raft core and generate an HTML page that replays them step by step."""

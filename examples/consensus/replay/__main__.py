@@ -1,8 +1,8 @@
-"""Writes a page that replays text scenarios of Raft: by default an election, and the repairs of the paper's figure 7.
+"""Write an HTML page that replays Raft scenarios, by default an election and figure 7 of the Raft paper.
 
     python -m examples.consensus.replay OUT.html [SCENARIO.txt ...]
 
-The nodes are real ones of `rpcfw.raft.core`. The page needs no network and opens from a file.
+The scenarios run on real `rpcfw.raft.core` nodes. The page is a single file that works offline.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ DEFAULT = ("election", *(f"figure-7-{case}" for case in "fabcde"))
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Write the page, and say where it is."""
+    """Write the page and print its path."""
     parser = argparse.ArgumentParser(prog="python -m examples.consensus.replay", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("out", type=Path, help="the page to write")

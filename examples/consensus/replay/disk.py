@@ -1,4 +1,4 @@
-"""The disk of a simulated node. After a crash it has all that was synced, and perhaps a part of the rest."""
+"""The disk of a simulated node. A crash keeps all synced data and possibly some unsynced data."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Disk:
         self.entries = list(stored.entries)
 
     def sync(self, readies: Iterable[Ready]) -> None:
-        """All of this is on disk now."""
+        """Persist all records in `readies`."""
         for ready in readies:
             if ready.hard_state is not None:
                 self.hard_state = ready.hard_state
@@ -34,7 +34,7 @@ class Disk:
             self.entries.append(entry)
 
     def lose_power(self, readies: Iterable[Ready], rng: random.Random) -> None:
-        """Of what was written and not synced the first records may be there; the torn one is cut off."""
+        """Simulate a power failure by keeping a random prefix of the unsynced records."""
         records: list[HardState | Snapshot | Entry] = []
         for ready in readies:
             records += [record for record in (ready.hard_state, ready.snapshot, *ready.entries) if record]
@@ -47,11 +47,11 @@ class Disk:
                 self._add([record])
 
     def compact(self, snapshot: Snapshot, first: int) -> None:
-        """A snapshot was written; entries before `first` are dropped."""
+        """Store a snapshot and drop the entries before `first`."""
         self.snapshot = snapshot
         if self.entries:
             del self.entries[: max(0, first - self.entries[0].index)]
 
     def stored(self) -> Stored:
-        """What a node that starts finds."""
+        """Return the state that a restarting node reads."""
         return Stored(self.hard_state, self.snapshot, tuple(self.entries))

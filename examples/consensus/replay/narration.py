@@ -17,24 +17,24 @@ from rpcfw.raft.core import (
 )
 
 _COMMANDS = {
-    "campaign": "{0} has heard of no leader for too long: its election timeout is over.",
+    "campaign": "{0} has not heard from a leader, and its election timeout expires.",
     "change": "{0} is asked to change the members of the cluster.",
-    "compact": "{0} has a snapshot of its state, and drops entries that it covers.",
-    "crash": "The power goes, and with it what was not synced: {all}.",
-    "cut": "From now on the network loses what is sent here: {all}.",
-    "delay": "Messages from {0} are late.",
+    "compact": "{0} takes a snapshot and drops the entries that it covers.",
+    "crash": "Power failure, which loses all unsynced data: {all}.",
+    "cut": "The network now drops all messages for: {all}.",
+    "delay": "Messages from {0} are delayed.",
     "drop": "Messages that were in flight are lost.",
-    "heal": "Messages pass again.",
+    "heal": "The network delivers messages again.",
     "read": "A client asks {0} for a linearizable read.",
-    "restart": "The power is back, and the node starts from its disk: {all}.",
+    "restart": "Restart from the state on disk: {all}.",
     "slow": "A disk is slow from now on: {all}.",
-    "sync": "The disk of {0} has synced what it was given.",
+    "sync": "The disk of {0} syncs its pending writes.",
     "transfer": "{0} is asked to hand its leadership over to {1}.",
 }
 
 
 def tell_command(name: str, arguments: Sequence[str]) -> str:
-    """What a command of a scenario does."""
+    """Describe a scenario command."""
     if name == "tick":
         count = int(arguments[1]) if len(arguments) > 1 else 1
         node = "every node" if arguments[0] == "all" else arguments[0]
@@ -48,7 +48,7 @@ def tell_command(name: str, arguments: Sequence[str]) -> str:
 
 
 def tell_message(sender: str, to: str, message: Message) -> str:
-    """What a message says that arrives."""
+    """Describe a delivered message."""
     match message:
         case RequestVote(pre_vote=True):
             return f"{sender} asks {to}: would I get your vote in term {message.term}? (pre-vote)"
@@ -67,11 +67,11 @@ def tell_message(sender: str, to: str, message: Message) -> str:
             return f"{sender} has the same log as {to} up to entry {message.index}, and has synced it."
         case AppendReply():
             return (
-                f"{sender} refuses: it has no such entry at {message.prev_index}. "
+                f"{sender} rejects the append: it has no matching entry at {message.prev_index}. "
                 f"The logs may agree up to {_place(message.index, message.index_term)}."
             )
         case Heartbeat():
-            known = f", and that all up to entry {message.commit} is committed" if message.commit else ""
+            known = f", and that entries up to {message.commit} are committed" if message.commit else ""
             return f"{sender} tells {to} that it leads term {message.term}{known}."
         case HeartbeatReply():
             known = (
@@ -79,15 +79,15 @@ def tell_message(sender: str, to: str, message: Message) -> str:
                 if message.match
                 else "has yet to compare logs"
             )
-            return f"{sender} is there, and {known}."
+            return f"{sender} is alive and {known}."
         case InstallSnapshot():
             return f"{sender} sends {to} a snapshot in place of the entries up to {message.snapshot.index}."
         case _:
-            return f"{sender} asks {to} to begin an election at once, and to take over."
+            return f"{sender} asks {to} to start an election immediately and take over."
 
 
 def label_message(message: Message) -> str:
-    """A word or two, for a message on its way."""
+    """Return a short label for a message in flight."""
     match message:
         case RequestVote():
             return "pre-vote?" if message.pre_vote else "vote?"
@@ -108,7 +108,7 @@ def label_message(message: Message) -> str:
 
 
 def tell_applied(node: str, entries: Sequence[Entry]) -> str:
-    """Which entries a node has given to its application."""
+    """Describe the entries that a node has applied."""
     return f"{node} applies {_span(entries)}"
 
 

@@ -1,6 +1,6 @@
-"""Records a scenario as steps, each with the state of every node and the messages in flight.
+"""Record a scenario as steps, each with the state of every node and the messages in flight.
 
-A message that arrives is a step, and so is a command that does something. What a scenario does quietly is one step.
+Each delivered message and each command with an effect is one step. Consecutive quiet commands form a single step.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ _DELIVERS = frozenset({"deliver", "repeat", "settle"})
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step, and where it leads.
+    """One step of a scenario and the resulting state.
 
     Attributes:
-        chapter: what the scenario's author says of this part.
-        text: what happens.
-        notes: what comes of it.
-        way: sender and receiver, if a message arrives.
-        nodes: by name, what each of them has.
-        in_flight: sender, receiver and a label of each message that is on its way.
+        chapter: the scenario's comment on this section.
+        text: a description of the event.
+        notes: the effects of the event.
+        way: the sender and receiver, if the event is a message delivery.
+        nodes: the state of each node, by name.
+        in_flight: the sender, receiver and label of each message in flight.
     """
 
     chapter: str
@@ -40,7 +40,7 @@ class Step:
 
 
 class ScenarioRecorder(ScenarioPlayer):
-    """Plays commands, and keeps each step."""
+    """A scenario player that records each step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +49,7 @@ class ScenarioRecorder(ScenarioPlayer):
         self._unseen = ""
 
     def record(self, line: str) -> None:
-        """Do what a command says."""
+        """Run a command and record its steps."""
         name, *arguments = line.split()
         if name == "quiet" or name in _BEGINS:
             self._unseen = self._unseen or ("The nodes start." if name in _BEGINS else "Some time later.")
@@ -64,7 +64,7 @@ class ScenarioRecorder(ScenarioPlayer):
             self._add(tell_command(name, arguments), told.splitlines())
 
     def end_unseen(self) -> None:
-        """What was done quietly becomes a step."""
+        """Record the preceding quiet commands as one step."""
         if self._unseen:
             before = self.steps[-1].nodes if self.steps else {}
             text, self._unseen = self._unseen, ""
@@ -82,7 +82,7 @@ class ScenarioRecorder(ScenarioPlayer):
             return
         way = (sender, to)
         if to in self.down:
-            self._add(f"{to} is down: a message of {sender} is lost.", (), way)
+            self._add(f"{to} is down: a message from {sender} is lost.", (), way)
         else:
             self._add(tell_message(sender, to, message), self._said[said + 1 :], way)
 
@@ -111,10 +111,10 @@ class ScenarioRecorder(ScenarioPlayer):
 
 
 def record(text: str, name: str) -> dict[str, Any]:
-    """A scenario as plain data: its title, and its steps.
+    """Run a scenario and return its title and steps as JSON-compatible data.
 
     Raises:
-        ValueError: a command is wrong; a note says in which line.
+        ValueError: a command is invalid. An exception note gives the line number.
     """
     recorder = ScenarioRecorder()
     title, in_comment = "", False

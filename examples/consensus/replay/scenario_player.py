@@ -1,6 +1,6 @@
-"""Plays text scenarios on Raft's core: commands, and what the nodes did.
+"""Run text scenarios on the Raft core and report what the nodes do.
 
-`tests/raft/scenarios` has the scenarios, and the format in its README.
+The scenarios are in `tests/raft/scenarios`, whose README describes the format.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ MOST_ROUNDS = 1000
 
 
 class ChosenTimeouts(random.Random):
-    """A source of election timeouts that the scenario chooses; by default the longest possible."""
+    """A source of election timeouts set by the scenario. The default is the longest possible timeout."""
 
     ticks: int | None = None
 
     def randrange(self, start: int, stop: int | None = None, step: int = 1) -> int:
-        """The number of ticks."""
+        """Return the timeout in ticks."""
         assert stop is not None
         return stop - 1 if self.ticks is None else self.ticks
 
@@ -67,7 +67,7 @@ class ScenarioPlayer:
         self._said: list[str] = []
 
     def run(self, line: str) -> str:
-        """Do what a command says, and tell what came of it."""
+        """Run a command and return its output."""
         self._said = []
         words = line.split()
         is_quiet = words[0] == "quiet"
@@ -91,7 +91,7 @@ class ScenarioPlayer:
     # ------------------------------------------------------------------------------------------- the cluster
 
     def do_options(self, **named: str) -> None:
-        """Options of the nodes that are started from now on."""
+        """Set the options for nodes that are started later."""
         numbers = {name: float(value) if "." in value else int(value) for name, value in named.items()}
         self._options = Options(**numbers)  # type: ignore[arg-type]
 
@@ -113,37 +113,37 @@ class ScenarioPlayer:
         self.machines[name] = PlayedNode(name, stored, self._options)
 
     def do_crash(self, *names: str) -> None:
-        """Nodes lose their power, and what they had not synced."""
+        """Crash nodes, losing their unsynced writes."""
         for name in names:
             self.down.add(name)
             self.machines[name].writes.clear()
 
     def do_restart(self, *names: str) -> None:
-        """Nodes start again from their disks."""
+        """Restart nodes from their disks."""
         for name in names:
             machine = self.machines[name]
             self.down.discard(name)
             machine.node = Node(name, machine.disk.stored(), machine.rng, machine.options)
 
     def do_slow(self, *names: str) -> None:
-        """Disks that sync only at the command `sync`."""
+        """Make disks sync only on the `sync` command."""
         for name in names:
             self.machines[name].is_slow = True
 
     def do_sync(self, name: str) -> None:
-        """What a slow disk was given to write is synced."""
+        """Sync the pending writes of a slow disk."""
         self._sync(name)
         self._pump(name)
 
     # ------------------------------------------------------------------------------------------- the network
 
     def do_cut(self, *links: str) -> None:
-        """Lose all that is sent over these links, n1->n2, or to and from these nodes."""
+        """Drop all messages on the given links (n1->n2), or to and from the given nodes."""
         for link in links:
             self.cut |= self._links(link)
 
     def do_heal(self, *links: str) -> None:
-        """Let messages pass again: over these links, or over all."""
+        """Restore the given links, or all links."""
         for link in links:
             self.cut -= self._links(link)
         if not links:
@@ -156,24 +156,24 @@ class ScenarioPlayer:
         return {pair for other in self.machines for pair in ((link, other), (other, link))}
 
     def do_deliver(self, link: str = "", count: str = "1000000") -> None:
-        """Deliver messages that are in flight now, in their order: all, or the first ones of a link."""
+        """Deliver the messages now in flight, in order. Optionally limit this to the first `count` on a link."""
         for item in self._chosen(link, int(count)):
             self.in_flight.remove(item)
             self._deliver(*item)
 
     def do_drop(self, link: str = "", count: str = "1000000") -> None:
-        """Lose them."""
+        """Drop messages that are in flight."""
         self._take(link, int(count))
 
     def do_repeat(self, link: str = "", count: str = "1000000") -> None:
-        """Deliver them, and keep a copy of each in flight."""
+        """Deliver messages, and keep a copy of each in flight."""
         taken = self._take(link, int(count))
         self.in_flight += taken
         for sender, to, message in taken:
             self._deliver(sender, to, message)
 
     def do_delay(self, link: str, count: str = "1000000") -> None:
-        """Let the first messages of a link arrive after all others."""
+        """Move the first messages on a link to the end of the queue."""
         self.in_flight += self._take(link, int(count))
 
     def do_settle(self) -> None:
@@ -185,7 +185,7 @@ class ScenarioPlayer:
         raise ValueError(f"it does not settle within {MOST_ROUNDS} rounds")
 
     def do_messages(self) -> None:
-        """Show what is in flight."""
+        """Show the messages in flight."""
         for sender, to, message in self.in_flight:
             self._say(f"{sender} -> {to} {show(message)}")
 
@@ -207,18 +207,18 @@ class ScenarioPlayer:
     # --------------------------------------------------------------------------------------------- the nodes
 
     def do_tick(self, name: str, count: str = "1") -> None:
-        """Let ticks pass on one node, or on `all`."""
+        """Advance the clock of one node, or of `all`."""
         for _ in range(int(count)):
             for each in self.machines if name == "all" else [name]:
                 if each not in self.down:
                     self._on(each, lambda node: node.tick())
 
     def do_campaign(self, name: str) -> None:
-        """A node's election timeout is over."""
+        """Expire a node's election timeout."""
         self._on(name, lambda node: node.campaign())
 
     def do_propose(self, name: str, *commands: str) -> None:
-        """Propose commands, together."""
+        """Propose commands as one batch."""
         self._on(name, lambda node: [node.propose(command.encode()) for command in commands])
 
     def do_read(self, name: str) -> None:
@@ -226,7 +226,7 @@ class ScenarioPlayer:
         self._on(name, lambda node: node.read())
 
     def do_transfer(self, name: str, successor: str) -> None:
-        """Ask a leader to hand over."""
+        """Ask a leader to transfer its leadership."""
         self._on(name, lambda node: node.transfer(successor))
 
     def do_change(self, name: str, voters: str, learners: str = "") -> None:
@@ -235,14 +235,14 @@ class ScenarioPlayer:
         self._on(name, lambda node: node.change_members(voters.split(","), others))
 
     def do_compact(self, name: str, index: str, keep: str = "0") -> None:
-        """A node has a snapshot of its state after an entry, and drops that part of its log."""
+        """Take a snapshot at `index` and compact the node's log."""
         machine = self.machines[name]
         snapshot = machine.node.snapshot_at(int(index))
         machine.node.compact(snapshot, int(keep))
         machine.disk.compact(snapshot, machine.node.log.start_index)
 
     def do_log(self, *names: str) -> None:
-        """Show the terms of the entries; a bar stands behind what the node knows to be committed."""
+        """Show the term of each entry. A bar follows the last entry that the node knows to be committed."""
         for name in names or self.machines:
             node = self.machines[name].node
             log = node.log
@@ -320,7 +320,7 @@ class ScenarioPlayer:
 
 
 def written_lines(text: str) -> Iterator[tuple[int, str]]:
-    """The lines of a scenario that its author wrote, with their numbers: all but the output."""
+    """Yield the numbered lines of a scenario, excluding its recorded output."""
     is_output = False
     for number, line in enumerate(text.splitlines(), start=1):
         if not (is_output and line.strip()):
@@ -334,7 +334,7 @@ def is_command(line: str) -> bool:
 
 
 def play(text: str, player: Any = None) -> str:
-    """The scenario with the output that its commands have now. Another player has other commands."""
+    """Run a scenario and return it with updated output. Pass a custom `player` to support other commands."""
     player = player or ScenarioPlayer()
     lines: list[str] = []
     output = ""

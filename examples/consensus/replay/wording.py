@@ -1,4 +1,4 @@
-"""Raft's messages, entries and configurations in words, for scenarios and stories."""
+"""Format Raft messages, entries and configurations as text for scenarios."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rpcfw.raft.core import (
 
 
 def members(configuration: Configuration) -> str:
-    """A configuration in words."""
+    """Format a configuration."""
     text = f"voters {' '.join(configuration.voters) or 'unknown'}"
     if configuration.outgoing:
         text += f", and until the change is complete {' '.join(configuration.outgoing)}"
@@ -27,7 +27,7 @@ def members(configuration: Configuration) -> str:
 
 
 def show_entry(entry: Entry) -> str:
-    """An entry: index/term and what it holds."""
+    """Format an entry as index/term followed by its content."""
     place = f"{entry.index}/{entry.term}"
     if entry.configuration is not None:
         return f"{place} [{members(entry.configuration)}]"
@@ -35,7 +35,7 @@ def show_entry(entry: Entry) -> str:
 
 
 def show(message: Message) -> str:
-    """A message in a line."""
+    """Format a message as one line."""
     text = f"term {message.term}"
     match message:
         case RequestVote():

@@ -1,4 +1,4 @@
-"""The store from a shell: ``python -m examples.consensus.store get|put|delete|list|watch|lock|status``."""
+"""Command-line client: ``python -m examples.consensus.store get|put|delete|list|watch|lock|status``."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from examples.consensus.store.server import TOKEN_HELP
 
 SERVERS = "STORE_SERVERS"
 NOT_DONE, UNKNOWN = 1, 3
-"""Exit codes: it was not done; nobody knows whether it was."""
+"""Exit statuses for a failed operation and for an operation with an unknown outcome."""
 _KILL_S = 5.0
 
 
 def shown(key: str, value: bytes | None, revision: int) -> str:
-    """A key with its value as a line of JSON; a value that is no text is in Base64."""
+    """Format a key and value as a line of JSON. Values that are not UTF-8 are Base64-encoded."""
     line: dict[str, Any] = {"key": key, "revision": revision}
     try:
         line["value"] = None if value is None else value.decode()
@@ -37,7 +37,7 @@ def shown(key: str, value: bytes | None, revision: int) -> str:
 
 
 async def get(store: Store, options: argparse.Namespace) -> int:
-    """Print a value as it is."""
+    """Print the value of a key."""
     entry = await store.entry(options.key, stale=options.stale)
     if entry is None:
         return fail(f"there is no key {options.key!r}")
@@ -79,7 +79,7 @@ async def watch(store: Store, options: argparse.Namespace) -> int:
 
 
 async def lock(store: Store, options: argparse.Namespace) -> int:
-    """Run a command while nobody else has the lock; without a command, hold the lock until Ctrl-C."""
+    """Run a command while holding a lock. Without a command, hold the lock until Ctrl-C."""
     async with store.lock(options.name, options.ttl) as held:
         if not options.command:
             print(f"{options.name} is locked, with the token {held.token}", flush=True)
@@ -118,36 +118,41 @@ async def status(store: Store, options: argparse.Namespace) -> int:
         for address, error in errors:
             print(f"{address}  {error}")
     leads = any(told.role == "leader" for told in servers)
-    return 0 if leads else fail("nobody leads now: that takes a majority of the servers")
+    return 0 if leads else fail("there is no leader: an election requires a majority of the servers")
 
 
 async def servers(store: Store, options: argparse.Namespace) -> int:
-    """Print the servers of the store, or replace them by others."""
+    """Print or change the members of the cluster."""
     if options.addresses:
         await store.change_servers(options.addresses)
     told = [status for status in (await store.status()).values() if isinstance(status, ServerStatus)]
     for address in options.addresses or max(told, key=lambda status: status.term).voters if told else []:
         print(address)
-    return 0 if told else fail("no server answers")
+    return 0 if told else fail("no server is reachable")
 
 
 def fail(reason: str) -> int:
-    """Say why it was not done."""
+    """Print an error message and return the exit status for a failure."""
     print(reason, file=sys.stderr)
     return NOT_DONE
 
 
 def parser() -> argparse.ArgumentParser:
-    """Of the command line."""
+    """Create the argument parser."""
     every = argparse.ArgumentParser(add_help=False)
     every.add_argument(
-        "--servers", default=os.environ.get(SERVERS, ""), metavar="ADDRESS,ADDRESS,...", help=f"or {SERVERS}"
+        "--servers",
+        default=os.environ.get(SERVERS, ""),
+        metavar="ADDRESS,ADDRESS,...",
+        help=f"server addresses (default: ${SERVERS})",
     )
-    every.add_argument("--token-file", type=Path, metavar="FILE", help=f"{TOKEN_HELP}; or {secret.VARIABLE}")
+    every.add_argument(
+        "--token-file", type=Path, metavar="FILE", help=f"{TOKEN_HELP} (default: ${secret.VARIABLE})"
+    )
     every.add_argument("--json", action="store_true", help="print JSON")
-    every.add_argument("--timeout", type=float, default=10.0, metavar="SECONDS", help="for each call")
+    every.add_argument("--timeout", type=float, default=10.0, metavar="SECONDS", help="timeout for each call")
     read = argparse.ArgumentParser(add_help=False)
-    read.add_argument("--stale", action="store_true", help="ask any server, whose answer may be old")
+    read.add_argument("--stale", action="store_true", help="read from any server; the result may be stale")
     top = argparse.ArgumentParser(
         prog="python -m examples.consensus.store", description="A replicated key-value store."
     )
@@ -163,45 +168,53 @@ def parser() -> argparse.ArgumentParser:
     add(get, "get", read).add_argument("key")
     command = add(put, "put")
     command.add_argument("key")
-    command.add_argument("value", help="- for what comes from standard input")
+    command.add_argument("value", help="the value, or - to read it from standard input")
     add(delete, "delete").add_argument("key")
     add(entries, "list", read).add_argument("prefix", nargs="?", default="")
     command = add(watch, "watch")
     command.add_argument("key")
-    command.add_argument("--prefix", action="store_true", help="all keys with this prefix")
+    command.add_argument("--prefix", action="store_true", help="watch all keys with this prefix")
     command.add_argument(
-        "--after", type=int, metavar="REVISION", help="begin after this revision, and not now"
+        "--after", type=int, metavar="REVISION", help="start after this revision (default: the current one)"
     )
     command = add(lock, "lock")
     command.add_argument(
-        "--ttl", type=float, default=10.0, metavar="SECONDS", help="a holder that hangs loses it then"
+        "--ttl",
+        type=float,
+        default=10.0,
+        metavar="SECONDS",
+        help="time after which an unresponsive holder loses the lock",
     )
     command.add_argument("name")
-    command.add_argument("command", nargs=argparse.REMAINDER, help="gets the lock's token as LOCK_TOKEN")
+    command.add_argument(
+        "command",
+        nargs=argparse.REMAINDER,
+        help="command to run; it receives the fencing token in LOCK_TOKEN",
+    )
     add(status, "status")
     add(servers, "servers").add_argument(
         "addresses",
         nargs="*",
         metavar="ADDRESS",
-        help="all that are to keep it; new ones run already, with --join",
+        help="the new members; start new servers with --join first",
     )
     return top
 
 
 async def run(options: argparse.Namespace) -> int:
-    """Do what a command says."""
+    """Connect to the store and run the selected command."""
     token = secret.read(options.token_file)
     async with Store.connect(options.servers, timeout_s=options.timeout, token=token) as store:
         return int(await options.run(store, options))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Do what the command line says; gives the exit code."""
+    """Run the command line and return the exit status."""
     top = parser()
     options = top.parse_args(arguments)
     if not options.servers:
         top.error(
-            f"say where the servers are: --servers tcp://10.0.0.1:7001,tcp://10.0.0.2:7001,... or {SERVERS}"
+            f"no servers specified: pass --servers tcp://10.0.0.1:7001,tcp://10.0.0.2:7001,... or set {SERVERS}"
         )
     try:
         return asyncio.run(run(options))

@@ -1,4 +1,4 @@
-"""The latest changes of a store, for those who watch it. Their number and their size are bounded."""
+"""A buffer of a store's recent changes for watchers, limited in both count and size."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ MAX_BYTES = 16 * 2**20
 MAX_BATCH = 256
 MAX_BATCH_BYTES = 2**20
 _OVERHEAD_BYTES = 100
-"""What a change takes beside its key and value."""
+"""Approximate memory use of a change, excluding its key and value."""
 
 
 class Change(msgspec.Struct, frozen=True, gc=False):
-    """A key has a new value.
+    """A change to a key.
 
     Attributes:
-        value: None where the key was deleted.
-        revision: of the store. Each change has its own, and later ones have higher ones.
+        value: the new value, or None if the key was deleted.
+        revision: the store's revision. It increases with every change.
     """
 
     key: str
@@ -29,16 +29,16 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Roughly, in bytes."""
+        """The approximate size in bytes."""
         return len(self.key) + len(self.value or b"") + _OVERHEAD_BYTES
 
 
 class Changes:
-    """All changes after a revision.
+    """All changes after a given revision.
 
     Attributes:
-        after: that revision.
-        kept: these changes.
+        after: the revision that precedes the oldest buffered change.
+        kept: the buffered changes.
     """
 
     def __init__(self, after: int = 0, kept: Iterable[Change] = ()) -> None:
@@ -47,7 +47,7 @@ class Changes:
         self._bytes = sum(change.size for change in self.kept)
 
     def add(self, change: Change) -> None:
-        """Keep one more. Where they are too many, the older half goes."""
+        """Append a change. If the buffer is full, drop the older half."""
         self.kept.append(change)
         self._bytes += len(change.key) + len(change.value or b"") + _OVERHEAD_BYTES
         if len(self.kept) > MAX_CHANGES or self._bytes > MAX_BYTES:
@@ -63,10 +63,10 @@ class Changes:
             self._bytes = sum(change.size for change in self.kept)
 
     def since(self, after: int, matches: Callable[[str], bool]) -> tuple[list[Change], int]:
-        """The next changes of keys that match, as many as one message holds, and the revision up to which that is all.
+        """Return the next batch of changes to matching keys, and the revision up to which the batch is complete.
 
         Args:
-            after: a revision that is not below `self.after`.
+            after: the revision to start after. It must be at least `self.after`.
         """
         found: list[Change] = []
         size = 0

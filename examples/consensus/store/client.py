@@ -1,4 +1,4 @@
-"""The client: finds the leader, follows it when it changes, and numbers writes so that each takes effect once."""
+"""The store's client. It follows the leader and numbers its writes so that each takes effect only once."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from rpcfw.router import ToLeader
 
 
 class OutcomeUnknown(rpcfw.RpcError):
-    """A write may have taken effect, may yet do so, or never. Read what is there before you write again."""
+    """A write may or may not take effect, now or later. Read the key before you retry."""
 
 
 class Store:
-    """A store that several servers keep. Use it as ``async with``.
+    """A client for a replicated key-value store. Use it with ``async with``.
 
         async with Store.connect("tcp://10.0.0.1:7001,tcp://10.0.0.2:7001,tcp://10.0.0.3:7001") as store:
             await store.put("a", b"1")
 
-    A read gives the latest value of all clients. A write takes effect once, also where a server crashed and it was
-    sent again. While a new leader is elected, calls wait for it, no longer than `timeout_s`.
+    Reads return the latest value written by any client. A write takes effect once, even if it is retried after a server
+    crash. During a leader election, calls wait for up to `timeout_s`.
 
-    Raises, in any of its methods:
+    Any method can raise:
         OutcomeUnknown: a write may have taken effect.
-        RpcError: any other one means that nothing was done.
+        RpcError: with any other RpcError, the call had no effect.
     """
 
     def __init__(self, client: rpcfw.Client) -> None:
@@ -56,12 +56,12 @@ class Store:
 
     @classmethod
     def connect(cls, servers: str, *, timeout_s: float = 10.0, token: str = "") -> Self:
-        """A client of these servers; nothing is opened before the first call.
+        """Create a client. Connections are opened on the first call.
 
         Args:
-            servers: the addresses of all servers, with commas between them.
-            timeout_s: for each call, with all that it takes to find the leader.
-            token: the secret of the servers, if they have one.
+            servers: the comma-separated addresses of all servers.
+            timeout_s: the timeout for each call, including the time to find the leader.
+            token: the servers' shared secret, if they have one.
         """
         addresses = [address.strip() for address in servers.split(",") if address.strip()]
         return cls(
@@ -69,16 +69,16 @@ class Store:
                 *addresses,
                 timeout_s=timeout_s,
                 middleware=secret.of_client(token),
-                # The deadline ends the attempts. No budget, as all calls need several when the leader changes.
+                # Only the deadline limits retries. There is no budget, because a leader change makes all calls retry.
                 retry=Retry(attempts=1000, max_wait_s=0.25, budget=RetryBudget(reserve=math.inf)),
                 options=rpcfw.ConnectionOptions(first_backoff_s=0.05),
                 cluster=rpcfw.ClusterOptions(
                     routers=[ToLeader()],
-                    heartbeat_s=0.5,  # a leader without power is given up after two of them
+                    heartbeat_s=0.5,  # an unresponsive leader is marked as down after two missed heartbeats
                     max_missed_heartbeats=2,
                     max_backoff_s=0.25,
                     wait_s=timeout_s,
-                    outlier=None,  # no other one could take the leader's calls
+                    outlier=None,  # no other server could take the leader's calls
                 ),
             )
         )
@@ -95,20 +95,20 @@ class Store:
     # ---------------------------------------------------------------------------------------------------- reading
 
     async def get(self, key: str, *, stale: bool = False) -> bytes | None:
-        """The value of a key, None where there is none.
+        """Return the value of a key, or None if it does not exist.
 
         Args:
-            stale: take what any server has, at once, also where no leader can be found. It may be old.
+            stale: read from any server, even if there is no leader. The value may be out of date.
         """
         entry = await self.entry(key, stale=stale)
         return None if entry is None else entry.value
 
     async def entry(self, key: str, *, stale: bool = False) -> Entry | None:
-        """The value of a key with its revision."""
+        """Return the value and revision of a key, or None if it does not exist."""
         return await self._keys.get(key, stale)
 
     async def entries(self, prefix: str = "", *, stale: bool = False) -> Page:
-        """All entries with a prefix, and the revision after which `watch` tells what has changed since."""
+        """Return all entries with a prefix, and a revision to pass to `watch` to receive later changes."""
         page = first = await self._keys.scan(prefix, "", stale)
         entries = [*first.entries]
         while not page.is_last:
@@ -117,16 +117,16 @@ class Store:
         return Page(entries, first.revision)
 
     def watch(self, key: str = "", *, prefix: str | None = None, after: int | None = None) -> Watch:
-        """The changes of a key, or of all keys with a prefix, in order, without gaps or duplicates.
+        """Iterate over the changes to a key or prefix, in order and without gaps or duplicates.
 
             async for change in store.watch(prefix="config/"):
                 print(change.key, change.value)
 
-        It goes on when the leader changes. It begins with the first iteration, or with ``async with store.watch("a") as
-        changes``, so that no change after that is missed.
+        The watch survives leader changes. It starts on the first iteration. To start it earlier, use ``async with
+        store.watch("a") as changes``.
 
         Args:
-            after: tell the changes after this revision; by default those from now on.
+            after: report the changes after this revision. Defaults to the current revision.
         """
         return Watch(
             self._keys, key if prefix is None else prefix, prefix is not None, after, self._timeout_s
@@ -137,18 +137,18 @@ class Store:
     async def put(
         self, key: str, value: bytes, *, lease: Lease | None = None, lock: Lock | None = None
     ) -> int:
-        """Set a value; gives its revision.
+        """Set a value and return its revision.
 
         Args:
-            lease: the key is deleted when this lease ends.
-            lock: write only as long as this lock is held; otherwise raise `LockLost`.
+            lease: delete the key when this lease ends.
+            lock: write only if this lock is still held, and otherwise raise `LockLost`.
         """
         return await self._write(
             lambda writer: self._keys.put(writer, key, value, _number(lease), _number(lock))
         )
 
     async def append(self, key: str, value: bytes, *, lock: Lock | None = None) -> int:
-        """Add to the end of a value, or create it; gives its revision."""
+        """Append to a value, creating the key if necessary. Return the new revision."""
         return await self._write(lambda writer: self._keys.append(writer, key, value, _number(lock)))
 
     async def compare_and_set(
@@ -160,9 +160,9 @@ class Store:
         lease: Lease | None = None,
         lock: Lock | None = None,
     ) -> int:
-        """Set a value, or delete it by None, if it has this revision: 0 where there is to be none.
+        """Set a value if the key has the given revision. Return the new revision, or 0 if it does not match.
 
-        Gives the new revision, or 0 where somebody else was faster.
+        A `revision` of 0 requires that the key does not exist. A `value` of None deletes the key.
         """
         return await self._write(
             lambda writer: self._keys.compare_and_set(
@@ -171,29 +171,29 @@ class Store:
         )
 
     async def delete(self, key: str, *, lock: Lock | None = None) -> bool:
-        """Delete a key; whether there was one."""
+        """Delete a key and return whether it existed."""
         return bool(await self._write(lambda writer: self._keys.delete(writer, key, _number(lock))))
 
     # ---------------------------------------------------------------------------------------------- leases, locks
 
     def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
-        """A lease that lives as long as the block, and no longer than `ttl_s` after this process was last heard of.
+        """Hold a lease for the duration of a block. It expires if this process does not renew it for `ttl_s`.
 
             async with store.lease() as lease:
                 await store.put("workers/7", b"tcp://10.0.0.7:7000", lease=lease)
 
-        Raises LeaseEnded, and cancels the block, when no server could be reached for `ttl_s`.
+        If no server is reachable for `ttl_s`, the block is cancelled and LeaseEnded is raised.
         """
         return self._holder.lease(ttl_s)
 
     def lock(self, name: str, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lock]:
-        """A lock that nobody else has while the block runs. Waiting callers get it in turn.
+        """Hold an exclusive lock for the duration of a block. Waiting callers acquire it in order.
 
             async with store.lock("reports") as lock:
                 await store.put("reports/last", b"5", lock=lock)
 
-        Raises LockLost, and cancels the block, when this process was not heard of for `ttl_s`. A process that hung may
-        still do something before it notices; `lock=`, or the lock's `token` elsewhere, keeps that from doing harm.
+        If the lock is not renewed for `ttl_s`, the block is cancelled and LockLost is raised. A paused process may act
+        before it notices this. To prevent that, pass `lock=` to writes, or send the lock's `token` to other systems.
         """
         return self._holder.lock(name, ttl_s)
 
@@ -203,14 +203,14 @@ class Store:
     # ---------------------------------------------------------------------------------------------------- servers
 
     async def status(self) -> dict[str, ServerStatus | Exception]:
-        """The status of each server by its address; an error for one that does not answer."""
+        """Return the status of each server by address, or the exception if a server does not respond."""
         outcomes: Any = await rpcfw.with_options(self._keys, route=rpcfw.CallRoute(every=True)).status()
         return dict(outcomes)
 
     async def change_servers(self, servers: Iterable[str]) -> None:
-        """Let these servers keep the store from now on; returns when they do.
+        """Change the cluster's members, and wait until the change is complete.
 
-        A new one has to run, started with `serving(address, [], storage)`. One that is left out may end then.
+        Start new servers first with `serving(address, [], storage)`. Removed servers can be stopped afterwards.
         """
         await self._servers.change([*servers])
 
@@ -223,7 +223,7 @@ class Store:
                     raise
                 if error.code is rpcfw.Code.FAILED_PRECONDITION:
                     self._numbering.drop(writer)
-                message = f"this write may have taken effect, or may yet do so: {error.message}"
+                message = f"this write may have taken effect or may still do so: {error.message}"
                 raise OutcomeUnknown(error.code, message, error.details, origin=error.origin) from error
 
 

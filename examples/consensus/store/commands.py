@@ -1,7 +1,7 @@
-"""The commands that change a store, as they stand in the log, and what their callers are told.
+"""The commands in the store's log, and their results.
 
-In msgpack, each as an array that begins with its name. Logs outlive the version that wrote them: a new field goes to
-the end and has a default. Nobody may propose a new command before every server knows it.
+Each command is a msgpack array that starts with its name. Logs outlive the version that wrote them, so a new field must
+come last and have a default. Do not propose a new command until every server supports it.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from rpcfw.raft.machine import UnknownCommand
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """One of those below."""
+    """Base class for commands."""
 
 
 class Put(Command, frozen=True):
-    """Set a key. Gives the new revision.
+    """Set a key. The result is the new revision.
 
     Attributes:
-        lease: the key is deleted when this lease ends; 0 for never.
-        token: of a lock; without it, the command does nothing. 0 where no lock is needed.
+        lease: the lease whose end deletes the key, or 0 for none.
+        token: the fencing token of a lock that must be held, or 0 for none.
     """
 
     key: str
@@ -33,7 +33,7 @@ class Put(Command, frozen=True):
 
 
 class Append(Command, frozen=True):
-    """Add to the end of a value; a missing key is created. Gives the new revision."""
+    """Append to a value, creating the key if necessary. The result is the new revision."""
 
     key: str
     value: bytes
@@ -41,9 +41,9 @@ class Append(Command, frozen=True):
 
 
 class CompareAndSet(Command, frozen=True):
-    """Set a key, or delete it by None, if nobody has changed it since a revision; 0: if there is none.
+    """Set a key if it has the given revision, which is 0 for a missing key. A value of None deletes the key.
 
-    Gives the new revision, or 0 where somebody has.
+    The result is the new revision, or 0 if the revision does not match.
     """
 
     key: str
@@ -54,17 +54,17 @@ class CompareAndSet(Command, frozen=True):
 
 
 class Delete(Command, frozen=True):
-    """Delete a key. Gives the new revision, or 0 where there is no such key."""
+    """Delete a key. The result is the new revision, or 0 if the key does not exist."""
 
     key: str
     token: int = 0
 
 
 class Grant(Command, frozen=True):
-    """Begin a lease, in line for a lock if it names one. Gives its number, which is higher than those of earlier ones.
+    """Create a lease, optionally queued for a lock. The result is its number, which always increases.
 
     Attributes:
-        ttl_s: how long it lives after its holder was last heard of. The leader measures that, and ends it by `End`.
+        ttl_s: how long the lease lasts without renewal. The leader tracks this and proposes `End`.
     """
 
     ttl_s: float
@@ -72,7 +72,7 @@ class Grant(Command, frozen=True):
 
 
 class End(Command, frozen=True):
-    """End a lease: its keys are deleted, and the next in line has its lock. Gives its number, or 0 if it had ended."""
+    """End a lease, deleting its keys and passing on its lock. The result is its number, or 0 if it had ended."""
 
     lease: int
 
@@ -81,32 +81,32 @@ AnyCommand: TypeAlias = Put | Append | CompareAndSet | Delete | Grant | End
 
 
 class Refusal(enum.StrEnum):
-    """Why a command has done nothing."""
+    """The reason why a command had no effect."""
 
     NOT_HELD = "not held"
-    """The token is not that of a lock's holder."""
+    """The token does not belong to the holder of a lock."""
     NO_LEASE = "no lease"
-    """The lease that it names has ended."""
+    """The lease has ended."""
     TOO_LONG = "too long"
-    """The value would be larger than any may be."""
+    """The value would exceed the size limit."""
     FULL = "full"
-    """The store has no room for more."""
+    """The store is full."""
 
 
 Result: TypeAlias = int | Refusal
-"""Plain values, so that they are the same once they have been stored and read back."""
+"""The result of a command. It uses built-in types so that it is unchanged by serialization."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(AnyCommand)
 
 
 def encode(command: AnyCommand) -> bytes:
-    """A command for the log."""
+    """Encode a command for the log."""
     return _encoder.encode(command)
 
 
 def decode(data: bytes) -> AnyCommand:
-    """A command of the log. Raises UnknownCommand for one that this version does not know."""
+    """Decode a command from the log. Raises UnknownCommand if this version does not support it."""
     try:
         return _decoder.decode(data)
     except msgspec.MsgspecError as error:

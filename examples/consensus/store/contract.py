@@ -1,4 +1,4 @@
-"""The services of the store: keys and their changes, leases and locks. The limits are part of the types."""
+"""The store's services for keys, watches, leases and locks. Limits are declared in the parameter types."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ PAGE_BYTES = 2**20
 
 
 class LockLost(rpcfw.ServiceError):
-    """The lock is not held any more, and somebody else may have it. What was asked for has not been done."""
+    """The lock is no longer held and may belong to another client. The operation had no effect."""
 
     token: int
 
     def __str__(self) -> str:
-        return f"the lock with the token {self.token} is lost: its holder was not heard of for too long, or left it"
+        return f"the lock with the token {self.token} is lost: it was released or not renewed in time"
 
 
 class LeaseEnded(rpcfw.ServiceError):
-    """The lease has ended, and its keys are gone."""
+    """The lease has ended, and its keys have been deleted."""
 
     lease: int
 
     def __str__(self) -> str:
-        return f"lease {self.lease} has ended: its holder was not heard of for too long, or ended it"
+        return f"lease {self.lease} has ended: it was released or not renewed in time"
 
 
 class TooLarge(rpcfw.ServiceError):
-    """There is no room for this."""
+    """The operation would exceed a size limit."""
 
     reason: str
 
@@ -50,24 +50,24 @@ class TooLarge(rpcfw.ServiceError):
 
 
 class ChangesGone(rpcfw.ServiceError):
-    """A watch wants changes that are not known any more: it began too late, or its reader is too slow."""
+    """The requested changes are no longer buffered. The watch started too late, or its reader is too slow."""
 
     after: int
     first: int
 
     def __str__(self) -> str:
         return (
-            f"the changes after revision {self.after} are gone, the first one that can be had is after {self.first}: "
-            "read the keys anew, and watch from their revision on"
+            f"the changes after revision {self.after} are no longer available (only those after {self.first}): "
+            "read the keys again and watch from their revision"
         )
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """Identifies one write, so that repetitions have no effect.
+    """Identifies a write so that duplicates can be ignored.
 
     Attributes:
-        session: what `open_session` gave.
-        number: 1 for the session's first write.
+        session: the session ID from `open_session`.
+        number: the write's sequence number within the session, starting at 1.
     """
 
     session: Annotated[int, msgspec.Meta(ge=1)]
@@ -75,11 +75,11 @@ class Writer(msgspec.Struct, frozen=True):
 
 
 class Page(msgspec.Struct, frozen=True):
-    """Some entries, in the order of their keys.
+    """A page of entries, ordered by key.
 
     Attributes:
-        revision: of the store when they were read.
-        is_last: whether there are no further ones.
+        revision: the store's revision at the time of the read.
+        is_last: whether this is the last page.
     """
 
     entries: list[Entry]
@@ -88,11 +88,11 @@ class Page(msgspec.Struct, frozen=True):
 
 
 class News(msgspec.Struct, frozen=True):
-    """What has happened in a store.
+    """A message in a watch stream.
 
     Attributes:
-        changes: since the last news, perhaps none.
-        revision: the changes up to this one are told.
+        changes: the changes since the previous message. May be empty.
+        revision: the revision up to which all changes have been sent.
     """
 
     changes: list[Change]
@@ -104,10 +104,10 @@ class ServerStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         role: leader, follower or candidate.
-        commit: the last entry of the log that it knows to be chosen.
-        applied: the last one that its store has.
-        voters: all servers, as far as it knows.
-        bytes_used: by keys and values.
+        commit: the index of the last log entry that the server knows to be committed.
+        applied: the index of the last entry applied to its store.
+        voters: the cluster's members, as known to this server.
+        bytes_used: the total size of keys and values.
     """
 
     address: str
@@ -125,41 +125,41 @@ class ServerStatus(msgspec.Struct, frozen=True):
 
 @rpcfw.service("store.Store")
 class StoreService(Protocol):
-    """Keys and values. The leader answers; any other server sends the call on to it.
+    """The key-value service. The leader handles calls, and other servers redirect callers to it.
 
-    Every method may be called again, as a write has its number: hence `idempotent`.
+    Writes are numbered, so they are idempotent and safe to retry.
     """
 
     @rpcfw.idempotent
     async def get(self, key: Key, stale: bool = False) -> Entry | None:
-        """The value of a key. A stale one is what the asked server has, which may be behind."""
+        """Return the entry for a key. If `stale`, read this server's copy, which may be out of date."""
         ...
 
     @rpcfw.idempotent
     async def scan(self, prefix: Prefix = "", after: Prefix = "", stale: bool = False) -> Page:
-        """The entries with this prefix whose keys follow `after`, as many as fit."""
+        """Return a page of the entries that have `prefix` and whose keys sort after `after`."""
         ...
 
     @rpcfw.idempotent
     async def open_session(self) -> int:
-        """Begin to write. The servers remember the latest hundred writes of each session."""
+        """Open a session for writing. The servers remember the last 100 writes of each session."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[LeaseEnded, LockLost, TooLarge])
     async def put(self, writer: Writer, key: Key, value: Value, lease: Number = 0, token: Number = 0) -> int:
-        """Set a value; gives its revision. The key ends with its lease. A token has to be that of the lock's holder."""
+        """Set a value and return its revision. `lease` limits the key's lifetime, and `token` requires a lock."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[LockLost, TooLarge])
     async def append(self, writer: Writer, key: Key, value: Value, token: Number = 0) -> int:
-        """Add to the end of a value; gives its revision."""
+        """Append to a value and return its revision."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[LeaseEnded, LockLost, TooLarge])
-    async def compare_and_set(  # what `put` has, and the revision
+    async def compare_and_set(  # the parameters of `put`, plus the revision
         self,
         writer: Writer,
         key: Key,
@@ -168,53 +168,53 @@ class StoreService(Protocol):
         lease: Number = 0,
         token: Number = 0,
     ) -> int:
-        """Set a value, or delete it by None, if its revision is this, or 0 and there is none. Gives 0 if it is not."""
+        """Set or delete a value if its revision matches (0 for a missing key). Return 0 if it does not match."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[LockLost])
     async def delete(self, writer: Writer, key: Key, token: Number = 0) -> int:
-        """Delete a key; gives 0 where there is none."""
+        """Delete a key. Return the new revision, or 0 if the key does not exist."""
         ...
 
     @rpcfw.method(raises=[ChangesGone])
     def watch(self, key: Prefix, is_prefix: bool = False, after: Number | None = None) -> AsyncIterator[News]:
-        """The changes of a key, or of all that begin so, after a revision or from now on. First news come at once."""
+        """Stream the changes to a key or prefix after a revision, or from now. The first message is immediate."""
         ...
 
     @rpcfw.idempotent
     async def status(self) -> ServerStatus:
-        """How the asked server does."""
+        """Return this server's status."""
         ...
 
 
 @rpcfw.service("store.Leases")
 class LeaseService(Protocol):
-    """Leases, and locks, which leases stand in line for. A lock's fencing token is the number of its holder's lease."""
+    """Leases, and locks that leases queue for. A lock's fencing token is the number of its holder's lease."""
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[TooLarge])
     async def grant(self, writer: Writer, ttl_s: TtlS, lock: Prefix = "") -> int:
-        """Begin a lease; gives its number. It ends when `keep` is not called for `ttl_s`."""
+        """Create a lease and return its number. It expires if `keep` is not called for `ttl_s`."""
         ...
 
     @rpcfw.idempotent
     @rpcfw.method(raises=[LeaseEnded])
     async def keep(self, lease: Number, wait_s: WaitS = 0.0) -> bool:
-        """Renew a lease, and return whether it has its lock. Waits up to `wait_s` for the lock."""
+        """Renew a lease, and return whether it holds its lock. Waits up to `wait_s` for the lock."""
         ...
 
     @rpcfw.idempotent
     async def end(self, lease: Number) -> None:
-        """End a lease. Its keys are deleted, and its lock is free."""
+        """End a lease, deleting its keys and releasing its lock."""
         ...
 
 
 @rpcfw.service("store.Servers")
 class ServersService(Protocol):
-    """The servers themselves."""
+    """Cluster membership."""
 
     @rpcfw.idempotent
     async def change(self, servers: Annotated[list[str], msgspec.Meta(min_length=1, max_length=15)]) -> None:
-        """Let these servers keep the store from now on."""
+        """Replace the cluster's members with `servers`."""
         ...

@@ -1,4 +1,4 @@
-"""Leases and locks on the client's side: kept alive while a block runs, which is cancelled when they are lost."""
+"""Client-side leases and locks. They are renewed while a block runs, and the block is cancelled if they are lost."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import rpcfw
 from examples.consensus.store.contract import LeaseEnded, LeaseService, LockLost
 
 _SAFE = 0.9
-"""The share of a lease's time that is used: the server's clock may be a little faster."""
+"""The fraction of a lease's TTL that the client relies on, because the server's clock may run slightly faster."""
 _WAIT_S = 10.0
 _PAUSE_S = 0.05
 _END_S = 1.0
-"""A lease that cannot be ended in this time ends by itself."""
+"""Timeout for ending a lease. If that fails, the lease expires on its own."""
 
 
 class Lease:
-    """What keys can be tied to: they are deleted when it ends."""
+    """A lease. Keys attached to it are deleted when it ends."""
 
     def __init__(self, number: int) -> None:
         self.number = number
 
     def lost(self) -> rpcfw.ServiceError:
-        """The error that its holder gets when it has ended too early."""
+        """Return the error to raise if the lease ends prematurely."""
         return LeaseEnded(self.number)
 
 
@@ -33,9 +33,10 @@ class Lock(Lease):
 
     @property
     def token(self) -> int:
-        """The fencing token: higher than that of everybody who had the lock before.
+        """The fencing token, which is higher than that of any previous holder.
 
-        Send it along to whatever the lock protects. That is to remember the highest one, and to refuse lower ones.
+        Send it to the resource that the lock protects. The resource should remember the highest token and reject lower
+        ones.
         """
         return self.number
 
@@ -44,11 +45,11 @@ class Lock(Lease):
 
 
 class Holder:
-    """Begins leases, keeps them alive, and ends them.
+    """Creates, renews and ends leases.
 
     Args:
-        grant: begins a lease with a time to live, in line for a lock unless its name is empty; gives its number.
-        timeout_s: for a call that waits for nothing but a leader.
+        grant: creates a lease from a TTL and an optional lock name, and returns its number.
+        timeout_s: the timeout for calls that do not wait for a lock.
     """
 
     def __init__(
@@ -75,9 +76,9 @@ class Holder:
             yield lock
 
     async def _acquire(self, name: str, ttl_s: float) -> tuple[int, float]:
-        """A lease, which has the lock if there is a name, and when the servers heard of this process at the earliest.
+        """Acquire a lease, and its lock if `name` is set. Return its number and a lower bound on its renewal time.
 
-        That is a short while ago: where a call took long, as a leader was to be found, there is another one.
+        If a call was slow, for example because of an election, the lease is renewed again so that this time is recent.
         """
         loop = asyncio.get_running_loop()
         wait_s = min(ttl_s / 3, _WAIT_S)
@@ -91,7 +92,7 @@ class Holder:
                     heard_at = loop.time()
                     is_held = await leases.keep(number, wait_s) or not name
             except LeaseEnded:
-                continue  # this process did not run for a while, or found no leader: it gets in line again
+                continue  # the lease expired during a pause or an outage, so queue again
             except BaseException:
                 await self._end(number)
                 raise
@@ -99,7 +100,7 @@ class Holder:
 
     @contextlib.asynccontextmanager
     async def _held(self, lease: Lease, ttl_s: float, heard_at: float) -> AsyncIterator[None]:
-        """Run a block for as long as the lease is sure to live. Raises its loss."""
+        """Run a block while the lease is guaranteed to be valid. Raise an error if it is lost."""
         limit = asyncio.timeout_at(heard_at + ttl_s * _SAFE)
         try:
             async with limit:
@@ -118,7 +119,7 @@ class Holder:
             raise lease.lost()
 
     async def _keep(self, number: int, ttl_s: float, heard_at: float, limit: asyncio.Timeout) -> None:
-        """Put the limit off, again and again."""
+        """Renew the lease periodically and extend the block's timeout."""
         loop = asyncio.get_running_loop()
         leases = rpcfw.with_options(self._leases, timeout_s=ttl_s)
         while True:

@@ -1,7 +1,7 @@
-"""Ends leases that were not renewed in time. Only the leader measures that; all end them by a replicated command.
+"""Expire leases that were not renewed in time. The leader tracks their deadlines and proposes a command to end them.
 
-Nothing of its measure is replicated: a new leader gives each lease its whole time anew. So a lease may live longer than
-its holder is told, and never shorter.
+The deadlines are not replicated, so a new leader restarts each lease's TTL. A lease may therefore last longer than its
+holder expects, but never shorter.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LOOK_S = 0.1
 
 
 class LeaseClock:
-    """One member's view of the time that leases have left."""
+    """Tracks lease deadlines on one member."""
 
     def __init__(self, member: Member, machine: StoreMachine, watchers: Watchers) -> None:
         self._member = member
@@ -28,10 +28,10 @@ class LeaseClock:
         self._watchers = watchers
         self._ends_at: dict[int, float] = {}
         self._term = 0
-        """That this member leads; 0 for none."""
+        """The term in which this member is the leader, or 0 if it is not the leader."""
 
     async def run(self) -> None:
-        """Look at all leases now and then, for ever."""
+        """Check for expired leases periodically until cancelled."""
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -40,7 +40,7 @@ class LeaseClock:
                     tasks.create_task(self._end(lease))
 
     def _over(self, now: float) -> list[int]:
-        """The leases whose time is over, where this member leads."""
+        """Return the expired leases if this member is the leader."""
         self._check_term()
         if not self._term:
             return []
@@ -51,7 +51,7 @@ class LeaseClock:
         return [number for number, ends_at in self._ends_at.items() if ends_at <= now]
 
     def _check_term(self) -> None:
-        """Forget everything when another term has begun, in which others may have heard of the holders."""
+        """Reset all deadlines in a new term, because another leader may have renewed the leases."""
         status = self._member.status
         term = status.term if status.leader == status.address else 0
         if term != self._term:
@@ -60,20 +60,20 @@ class LeaseClock:
             self._watchers.tell(None)
 
     async def _end(self, lease: int) -> None:
-        """Have a lease end, now or not at all.
+        """Try to end a lease, with a short timeout.
 
-        `propose` may wait for a leader. Were that this member again, after another one, the holder might have been
-        heard of there. But two elections take longer than this tries.
+        `propose` may wait for a leader. If this member lost the leadership and regained it, the lease could have been
+        renewed in between. The timeout rules that out, because two elections take longer.
         """
         with contextlib.suppress(rpcfw.RpcError, TimeoutError):
             async with asyncio.timeout(LOOK_S):
                 await self._member.propose(Sessions.plain(encode(End(lease))))
 
     def renew(self, lease: int, heard_at: float) -> None:
-        """Renew a lease. Call this after `Member.read`, which makes sure that this member still leads.
+        """Renew a lease. Call this after `Member.read`, which confirms that this member is still the leader.
 
         Raises:
-            LeaseEnded: it has ended, or its time is over, so that the command that ends it may follow.
+            LeaseEnded: the lease has ended, or has expired and is about to be ended.
         """
         self._check_term()
         now = asyncio.get_running_loop().time()

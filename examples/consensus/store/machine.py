@@ -1,4 +1,4 @@
-"""The store as a state machine: keys, leases and locks, changed by commands alone. No clock, no network, no asyncio."""
+"""The store's deterministic state machine for keys, leases and locks. It performs no I/O and reads no clock."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ from examples.consensus.store.commands import (
 
 FORMAT = 1
 
-# Every member must refuse the same commands, so these are no settings.
+# These limits are not configurable, because every member must reject the same commands.
 MAX_VALUE_BYTES = 256 * 1024
 MAX_BYTES = 64 * 2**20
 MAX_LEASES = 10_000
 _MANY = 100
 """If a lease has at least this number of keys, they are removed from the sorted list in one pass."""
 _OVERHEAD_BYTES = 100
-"""What a key takes beside its name and value."""
+"""Approximate memory use of an entry, excluding its key and value."""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """A key with its value.
+    """A key and its value.
 
     Attributes:
-        revision: of the store when the value was set.
-        lease: the key is deleted when this lease ends; 0 for never.
+        revision: the store's revision when the value was set.
+        lease: the lease whose end deletes the key, or 0 for none.
     """
 
     key: str
@@ -48,12 +48,12 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """What lives as long as its holder is heard of.
+    """A lease, which lasts as long as its holder renews it.
 
     Attributes:
-        number: later leases have higher ones.
-        ttl_s: how long it lives without a sign of its holder.
-        lock: the lock that it stands in line for, and holds when it is the first; empty for none.
+        number: the lease ID. Later leases have higher numbers.
+        ttl_s: how long the lease lasts without renewal.
+        lock: the lock that the lease is queued for, or empty. The first lease in the queue holds the lock.
     """
 
     number: int
@@ -62,7 +62,7 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class _State(msgspec.Struct, array_like=True):
-    """A snapshot. What else a machine has follows from it."""
+    """A snapshot. All other state is derived from it."""
 
     format: int
     revision: int
@@ -73,15 +73,15 @@ class _State(msgspec.Struct, array_like=True):
 
 
 class StoreMachine:
-    """The state that every member has.
+    """The replicated state of the store.
 
     Attributes:
-        revision: grows with each change and each lease.
-        entries: by key.
-        leases: by number.
-        changes: the latest ones.
-        on_change: is told the key of each change as it happens, or None after `load`.
-        on_turn: is told the number of each lease that has ended, or got its lock from another one.
+        revision: a counter that increases with each change and each new lease.
+        entries: the entries by key.
+        leases: the leases by number.
+        changes: the recent changes.
+        on_change: called with the key of each change, or with None after `load`.
+        on_turn: called with the number of each lease that ends or takes over a lock.
     """
 
     def __init__(self) -> None:
@@ -89,7 +89,7 @@ class StoreMachine:
         self.on_turn: Callable[[int], object] = lambda lease: None
         self._take(_State(FORMAT, 0, [], [], 0, []))
 
-    # ------------------------------------------------------------------------------------------------- to read
+    # ------------------------------------------------------------------------------------------------- queries
 
     @property
     def bytes_used(self) -> int:
@@ -97,7 +97,7 @@ class StoreMachine:
         return self._bytes
 
     def scan(self, prefix: str, after: str = "") -> Iterator[Entry]:
-        """Entries whose keys begin so, in order, after that key."""
+        """Yield the entries that have `prefix` and whose keys sort after `after`, in order."""
         for index in range(bisect_left(self._keys, max(prefix, after)), len(self._keys)):
             key = self._keys[index]
             if not key.startswith(prefix):
@@ -106,18 +106,18 @@ class StoreMachine:
                 yield self.entries[key]
 
     def holder(self, lock: str) -> int:
-        """The lease that holds a lock; 0 where it is free."""
+        """Return the lease that holds a lock, or 0 if the lock is free."""
         return next(iter(self._lines.get(lock, ())), 0)
 
     def holds(self, lease: int) -> bool:
-        """Whether a lease holds the lock that it names. Then its number is the lock's fencing token."""
+        """Return whether a lease holds its lock. If so, its number is the lock's fencing token."""
         found = self.leases.get(lease)
         return found is not None and bool(found.lock) and self.holder(found.lock) == lease
 
     # ------------------------------------------------------------------------------------------------- commands
 
     def apply(self, command: bytes) -> Result:
-        """Do what a command says, or nothing; see the commands for what it gives."""
+        """Apply a command and return its result, which each command class describes."""
         parsed = decode(command)
         return _ACTIONS[type(parsed)](self, parsed)
 
@@ -175,7 +175,7 @@ class StoreMachine:
         return self._drop(entry)
 
     def _drop(self, entry: Entry) -> int:
-        """Delete an entry, but for its place in `_keys`."""
+        """Delete an entry without removing its key from `_keys`."""
         key = entry.key
         del self.entries[key]
         if entry.lease:
@@ -226,17 +226,17 @@ class StoreMachine:
     # ------------------------------------------------------------------------------------------------ snapshots
 
     def save(self) -> bytes:
-        """The whole state."""
+        """Serialize the whole state."""
         changes = self.changes
         entries, leases = [*self.entries.values()], [*self.leases.values()]
         state = _State(FORMAT, self.revision, entries, leases, changes.after, changes.kept)
         return msgspec.msgpack.encode(state)
 
     def load(self, state: bytes) -> None:
-        """Replace the state by one that `save` gave.
+        """Replace the state with a snapshot from `save`.
 
         Raises:
-            ValueError: a newer version wrote it.
+            ValueError: the snapshot was written by a newer version.
         """
         written = msgspec.msgpack.decode(state, type=list[msgspec.Raw])[0]
         if (number := msgspec.msgpack.decode(written)) != FORMAT:
@@ -255,7 +255,7 @@ class StoreMachine:
         self.leases: dict[int, Lease] = {}
         self._keys_of: dict[int, dict[str, None]] = {}
         self._lines: dict[str, dict[int, None]] = {}
-        """The leases that want each lock, in the order of their numbers. The first one holds it."""
+        """The queue of leases for each lock, ordered by number. The first one holds the lock."""
         for lease in state.leases:
             self._add(lease)
         for entry in state.entries:

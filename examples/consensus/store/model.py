@@ -1,4 +1,4 @@
-"""A key of the store as a model for the checkers of `rpcfw.testing`: what operations do one after the other."""
+"""A sequential model of one key, for the consistency checkers in `rpcfw.testing`."""
 
 from __future__ import annotations
 
@@ -9,27 +9,28 @@ from rpcfw.testing import Operation
 
 
 class KeyState(NamedTuple):
-    """What a key holds, and since which revision. Where nobody was told that, it is None."""
+    """A key's value and revision. The revision is None if no client has observed it."""
 
     value: str | None = None
     revision: int | None = 0
 
 
 class StoreKey:
-    """One key. Of a write that succeeded the result is the new revision, or True; 0 or False where it changed nothing.
+    """A model of one key.
 
-    get []: its result is [value, revision], or None where there is no such key. put [value], append [value], delete [].
-    compare_and_set [revision, value].
+    The operations are get [], put [value], append [value], delete [] and compare_and_set [revision, value]. A get
+    returns [value, revision], or None for a missing key. A write returns the new revision or True, or else 0 or False
+    if it changed nothing.
 
-    Revisions grow, so a write that has taken effect twice does not fit, even where the value would.
+    Revisions increase, so a write that was applied twice is detected even if the value is the same.
     """
 
     def initial(self) -> Hashable:
-        """There is no such key."""
+        """Return the initial state, in which the key does not exist."""
         return KeyState()
 
     def step(self, state: Hashable, operation: Operation) -> Hashable | None:
-        """What it holds after the operation, None where the result cannot be."""
+        """Return the state after an operation, or None if its result is impossible."""
         held = cast("KeyState", state)
         is_known, result = operation.status == "ok", operation.result
         if operation.op == "get":
@@ -54,11 +55,11 @@ class StoreKey:
         )
 
     def only_reads(self, operation: Operation) -> bool:
-        """Whether nothing is learned of the key either: a value that is read comes with its revision."""
+        """Return whether an operation leaves the state unchanged. A read that finds a value reveals its revision."""
         return operation.op == "get" and (operation.status != "ok" or operation.result is None)
 
     def _written(self, held: KeyState, operation: Operation) -> KeyState | None:
-        """What it holds if the operation has its way; None where it changes nothing."""
+        """Return the state after a successful write, or None if the write would change nothing."""
         match operation.op, operation.args:
             case "put", [value]:
                 return KeyState(value, None)
@@ -69,4 +70,4 @@ class StoreKey:
             case "compare_and_set", [revision, value]:
                 found = 0 if held.value is None else held.revision
                 return KeyState(value, None) if found in (None, revision) else None
-        raise ValueError(f"{operation} is none of get, put, append, compare_and_set and delete")
+        raise ValueError(f"{operation} is not one of get, put, append, compare_and_set and delete")

@@ -12,17 +12,17 @@ VARIABLE = "RPCFW_TOKEN"
 
 
 def read(file: Path | None) -> str:
-    """The secret of a file, or else of the environment; empty for none."""
+    """Read the secret from `file`, or from the environment if it is None. Return "" if there is no secret."""
     return os.environ.get(VARIABLE, "") if file is None else file.read_text(encoding="utf-8").strip()
 
 
 def of_client(secret: str) -> list[rpcfw.Middleware]:
-    """Middleware that sends the secret."""
+    """Return client middleware that sends the secret."""
     return [BearerToken(secret)] if secret else []
 
 
 def of_server(secret: str) -> list[rpcfw.Middleware]:
-    """Middleware that refuses callers without the secret."""
+    """Return server middleware that rejects callers without the secret."""
     if not secret:
         return []
     return [Login(StaticTokens({hash_token(secret): rpcfw.Principal("store")}))]

@@ -1,4 +1,4 @@
-"""One server of a store: ``python -m examples.consensus.store.server ADDRESS FOLDER ADDRESS ADDRESS ADDRESS``."""
+"""Run a store server: ``python -m examples.consensus.store.server ADDRESS FOLDER ADDRESS ADDRESS ADDRESS``."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from rpcfw.storage import FileStorage, Storage
 GRACE_S = 2.0
 ASK_S = 3.0
 JOIN_S = 600.0
-"""A server that joins a large store needs some time for its log."""
-TOKEN_HELP = "has the secret of all servers and clients"
+"""Timeout for joining a cluster, which includes copying a possibly large log."""
+TOKEN_HELP = "file containing the secret shared by all servers and clients"
 
 
 @contextlib.asynccontextmanager
@@ -38,13 +38,13 @@ async def serving(
     connect: Callable[..., rpcfw.Client] = rpcfw.connect,
     token: str = "",
 ) -> AsyncIterator[rpcfw.Server]:
-    """Serve as one of `servers`.
+    """Run one of `servers`.
 
     Args:
-        storage: for its log, and for nothing else.
-        listen: where to listen, if that is not its address.
-        connect: makes the clients of other servers.
-        token: a secret that all servers and clients have; without one, everybody may do everything.
+        storage: storage used only for this server's log.
+        listen: the address to listen on. Defaults to `address`.
+        connect: the function that creates clients for the other servers.
+        token: a secret shared by all servers and clients. Without it, there is no authentication.
     """
     machine, watchers = StoreMachine(), Watchers()
     machine.on_change = watchers.tell
@@ -66,7 +66,7 @@ async def serving(
         lifespan=lifespan,
         middleware=secret.of_server(token),
         listen=listen or address,
-        limits=rpcfw.Limits(min_ping_interval_s=0.2),  # so that clients soon notice a leader without power
+        limits=rpcfw.Limits(min_ping_interval_s=0.2),  # lets clients detect a failed leader quickly
         grace_s=GRACE_S,
     ) as server:
         server.before_drain(member.hand_over)
@@ -74,10 +74,10 @@ async def serving(
 
 
 async def join(address: str, servers: Sequence[str], token: str = "") -> None:
-    """Have the servers that keep a store take in this one, which runs already, if it is not one of them.
+    """Add this running server to an existing cluster, unless it is already a member.
 
     Raises:
-        ConnectionError: none of the others answers.
+        ConnectionError: none of the other servers is reachable.
     """
     async with Store.connect(",".join(servers), timeout_s=ASK_S, token=token) as store:
         told = [status for status in (await store.status()).values() if isinstance(status, ServerStatus)]
@@ -85,7 +85,7 @@ async def join(address: str, servers: Sequence[str], token: str = "") -> None:
         return
     running = [status for status in told if status.voters]
     if not running:
-        raise ConnectionError("none of the other servers answers: --join is for a store that runs")
+        raise ConnectionError("none of the other servers is reachable: --join requires a running cluster")
     latest = max(running, key=lambda status: status.term)
     others = ",".join(status.address for status in running)
     async with Store.connect(others, timeout_s=JOIN_S, token=token) as store:
@@ -93,7 +93,7 @@ async def join(address: str, servers: Sequence[str], token: str = "") -> None:
 
 
 async def run(address: str, servers: Sequence[str], folder: Path, token: str, joins: bool = False) -> None:
-    """Serve until the process is told to end."""
+    """Serve until SIGINT or SIGTERM."""
     ending = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ending.set)
@@ -116,24 +116,27 @@ async def run(address: str, servers: Sequence[str], folder: Path, token: str, jo
 
 
 def parse(arguments: Sequence[str] | None = None) -> tuple[str, list[str], Path, str, bool]:
-    """Read the command line: the parameters of `run`. Exits where they make no sense."""
+    """Parse the command line into the arguments of `run`. Exit if it is invalid."""
     parser = argparse.ArgumentParser(
         prog="python -m examples.consensus.store.server",
-        description="One server of a replicated key-value store. Start all of them with the same addresses.",
+        description="Run one server of a replicated key-value store. Start all servers with the same addresses.",
     )
+    parser.add_argument("server", help="address or name of this server")
+    parser.add_argument("folder", type=Path, help="log directory; each server needs its own")
     parser.add_argument(
-        "server", help="which one this is: its address, or its name where the addresses have names"
-    )
-    parser.add_argument("folder", type=Path, help="for its log; each server has its own")
-    parser.add_argument(
-        "servers", nargs="+", metavar="[NAME=]ADDRESS", help="all servers, this one too: tcp://10.0.0.1:7001"
+        "servers",
+        nargs="+",
+        metavar="[NAME=]ADDRESS",
+        help="all servers, including this one, such as tcp://10.0.0.1:7001",
     )
     parser.add_argument(
         "--join",
         action="store_true",
-        help="the others run already, and keep a store: have them take in this one",
+        help="add this server to a running cluster",
     )
-    parser.add_argument("--token-file", type=Path, metavar="FILE", help=f"{TOKEN_HELP}; or {secret.VARIABLE}")
+    parser.add_argument(
+        "--token-file", type=Path, metavar="FILE", help=f"{TOKEN_HELP} (default: ${secret.VARIABLE})"
+    )
     options = parser.parse_args(arguments)
     addresses: dict[str, str] = {}
     for text in options.servers:
@@ -145,26 +148,24 @@ def parse(arguments: Sequence[str] | None = None) -> tuple[str, list[str], Path,
         except ValueError as error:
             parser.exit(2, f"{error}\n")
         if not endpoint.port:
-            parser.exit(
-                2, f"{address!r} has no port that others could call: write {endpoint.scheme}://HOST:7001\n"
-            )
+            parser.exit(2, f"{address!r} needs a fixed port: use {endpoint.scheme}://HOST:7001\n")
         if name in addresses or address in addresses.values():
-            parser.exit(2, f"{text!r} is there twice: each server has its own name and address\n")
+            parser.exit(2, f"{text!r} is listed twice: each server needs its own name and address\n")
         addresses[name] = address
     own = addresses[options.server] if options.server in addresses else str(options.server)
     if own not in addresses.values():
-        parser.exit(2, f"{own!r} is none of the servers {', '.join(addresses)}\n")
+        parser.exit(2, f"{own!r} is not one of the servers {', '.join(addresses)}\n")
     try:
         token = secret.read(options.token_file)
     except (OSError, UnicodeDecodeError) as error:
         parser.exit(2, f"--token-file: {error}\n")
     if options.join and len(addresses) == 1:
-        parser.exit(2, "--join: name the servers that run already, too\n")
+        parser.exit(2, "--join: also list the servers that are already running\n")
     return own, [*addresses.values()], options.folder, token, options.join
 
 
 def main() -> None:
-    """Serve as the command line says."""
+    """Parse the command line and run the server."""
     address, servers, folder, token, joins = parse()
     reason: BaseException | None = None
     try:

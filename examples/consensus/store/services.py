@@ -1,4 +1,4 @@
-"""The services of one server, on a member of the cluster and its copy of the store."""
+"""The service implementations of a server, built on its Raft member and state machine."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ from rpcfw.raft import Member, Sessions
 
 BUSY_S = 0.05
 PROGRESS_S = 1.0
-"""How often a watcher without news is sent the revision, from which it can resume at another server."""
+"""How often an idle watcher is sent the current revision, so that it can resume on another server."""
 
 
 async def propose(member: Member, command: bytes) -> Any:
-    """Have a command take effect. Where too many are under way, the caller's client repeats the call."""
+    """Propose a command. If too many are in progress, ask the client to retry."""
     try:
         return await member.propose(command)
     except rpcfw.RpcError as error:
@@ -55,7 +55,7 @@ async def propose(member: Member, command: bytes) -> Any:
 
 
 async def write(member: Member, writer: Writer, command: AnyCommand) -> int:
-    """Have a command take effect once, and say what became of it. Raises what its refusal means."""
+    """Apply a command at most once and return its result. A rejection is raised as the matching service error."""
     result = await propose(member, Sessions.once(writer.session, writer.number, encode(command)))
     if isinstance(result, int):
         return result
@@ -73,7 +73,7 @@ async def write(member: Member, writer: Writer, command: AnyCommand) -> int:
 
 
 class KeyValueStore(StoreService):
-    """Keys and values. Reads wait until this server's copy has all that is known to anybody."""
+    """The key-value service. Reads are linearizable unless `stale` is set."""
 
     def __init__(self, member: Member, machine: StoreMachine, watchers: Watchers) -> None:
         self._member = member
@@ -135,8 +135,8 @@ class KeyValueStore(StoreService):
                     async with asyncio.timeout(PROGRESS_S):
                         await changed.wait()
                 if member.status.leader != member.status.address:
-                    await member.read()  # which says where to go on
-                if not changed.is_set():  # so nothing else has concerned this watcher
+                    await member.read()  # redirects the watcher to the new leader
+                if not changed.is_set():  # no later change matched this watcher
                     known = machine.revision
                     if known > told:
                         yield News([], told := known)
@@ -186,7 +186,7 @@ class Leases(LeaseService):
         return self._machine.holds(lease)
 
     async def _turn(self, lease: int) -> None:
-        """Wait until a lease has its lock, or has ended."""
+        """Wait until a lease acquires its lock or ends."""
         turn = asyncio.Event()
         self._waiting.setdefault(lease, set()).add(turn)
         try:

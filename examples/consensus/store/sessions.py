@@ -1,4 +1,4 @@
-"""Numbers for a client's writes, by which the servers know one that comes again."""
+"""Sequence numbers for a client's writes, which the servers use to detect duplicates."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from examples.consensus.store.contract import Writer
 from rpcfw.raft import Sessions
 
 MAX_WRITES = 1000
-"""In progress at a time; further ones wait."""
+"""Maximum number of concurrent writes. Additional writes wait."""
 IDLE_S = 60.0
-"""The servers forget the clients that were quiet for the longest time, so an old session is not used again."""
+"""Idle time after which a session is not reused, because servers evict the least recently used sessions."""
 
 
 class Numbering:
-    """Opens sessions as they are needed: the servers remember the latest `Sessions.WINDOW` writes of each.
+    """Numbers writes and opens sessions as needed. Servers remember the last `Sessions.WINDOW` writes per session.
 
     Args:
-        open_session: asks the servers for a session.
+        open_session: a function that requests a new session from the servers.
     """
 
     def __init__(self, open_session: Callable[[], Awaitable[int]]) -> None:
@@ -30,7 +30,7 @@ class Numbering:
 
     @contextlib.asynccontextmanager
     async def writer(self) -> AsyncIterator[Writer]:
-        """Number one write, which may be sent again while the block runs, and not afterwards."""
+        """Assign a number to a write. The write may only be retried inside the block."""
         async with self._room:
             session = self._with_room() or await self._another()
             writer = Writer(session.client, session.begin())
@@ -47,7 +47,7 @@ class Numbering:
         return next((session for session in self._sessions if session.has_room), None)
 
     def drop(self, writer: Writer) -> None:
-        """The servers have forgotten its session: use it no more."""
+        """Stop using the writer's session because the servers have evicted it."""
         self._sessions = [session for session in self._sessions if session.client != writer.session]
 
     async def _another(self) -> _Session:
@@ -64,7 +64,7 @@ class _Session:
         self.client = client
         self.used_at = asyncio.get_running_loop().time()
         self.begun: dict[int, None] = {}
-        """The writes in progress, the earliest first."""
+        """The writes in progress, oldest first."""
         self._last = 0
 
     @property

@@ -1,4 +1,4 @@
-"""A watch on the client's side: one sequence of changes, though the servers that tell them may change."""
+"""The client side of a watch, which presents one stream of changes across server failovers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _TEMPORARY = (rpcfw.Code.UNAVAILABLE, rpcfw.Code.RESOURCE_EXHAUSTED)
 
 
 class Watch:
-    """The changes of some keys. Iterate over it, once; `async with` begins it at once, and ends it.
+    """An iterator over the changes to some keys. It can be used once. `async with` starts and closes it.
 
-    When its server is gone, it goes on at another one, after the last change that it has received. An error ends it
-    only before the first answer; from then on it waits for servers as long as it takes.
+    If its server fails, it resumes on another one after the last change it received. Temporary errors are only raised
+    before the first reply. After that, it waits for a server indefinitely.
 
-    Raises, while iterating:
-        ChangesGone: it is too slow, or was without a server for too long. Read the keys anew.
+    Iteration can raise:
+        ChangesGone: the reader was too slow or was disconnected for too long. Read the keys again.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Watch:
 
     @property
     def revision(self) -> int | None:
-        """Another watch that begins after this revision goes on where this one is; None before it has begun."""
+        """The revision to pass as `after` to resume from this point, or None if the watch has not started."""
         return self._changes[0].revision - 1 if self._changes else self._known
 
     def __aiter__(self) -> Self:
@@ -61,13 +61,13 @@ class Watch:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """End it."""
+        """Close the watch."""
         news, self._news = self._news, None
         if news is not None:
-            await news.aclose()  # type: ignore[attr-defined]  # a stub's streams have it
+            await news.aclose()  # type: ignore[attr-defined]  # stub streams have this method
 
     async def _receive(self) -> None:
-        """Take the next news."""
+        """Receive the next message, reconnecting if necessary."""
         was_open = self._news is not None
         try:
             if self._news is not None:

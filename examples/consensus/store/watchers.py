@@ -1,4 +1,4 @@
-"""Wakes calls that watch keys. It holds no changes, so a slow watcher costs no memory."""
+"""Notify watch calls of changes. No changes are queued here, so a slow watcher uses no extra memory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Watchers:
 
     @contextlib.contextmanager
     def watching(self, key: str, is_prefix: bool) -> Iterator[asyncio.Event]:
-        """An event that is set when there is something to look at; clear it before looking."""
+        """Yield an event that is set when a matching key changes. Clear it before reading the changes."""
         waiting = self._of_prefix if is_prefix else self._of_key
         changed = asyncio.Event()
         waiting.setdefault(key, set()).add(changed)
@@ -28,7 +28,7 @@ class Watchers:
                 del waiting[key]
 
     def tell(self, key: str | None) -> None:
-        """Wake the watchers of a changed key, or with None all."""
+        """Wake the watchers of a changed key, or all watchers if `key` is None."""
         for changed in self._of_key.get(key, ()) if key is not None else _all(self._of_key):
             changed.set()
         for prefix, waiting in self._of_prefix.items():

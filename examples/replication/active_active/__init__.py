@@ -1,4 +1,4 @@
-"""Active-active: every server takes writes, and they tell each other afterwards.
+"""Active-active replication: every server accepts writes and replicates them asynchronously.
 
-To be read from `clock` and `data` on, which do no I/O; `node` runs them as services.
+Start reading at `clock` and `data`, which perform no I/O. `node` runs them as services.
 """

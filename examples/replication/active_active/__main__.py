@@ -1,4 +1,4 @@
-"""Two servers take writes while the network between them is cut, and agree afterwards. On simulated hosts."""
+"""Simulate two servers that accept writes during a network partition and converge afterwards."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NAMES = ("east", "west")
 
 
 class User:
-    """Somebody beside one of the servers, who keeps a record of what it says."""
+    """A client of one server that records its operations in a history."""
 
     def __init__(self, name: str, store: SharedService, history: History) -> None:
         self._name = name
@@ -27,21 +27,21 @@ class User:
         operation.ok()
 
     async def read(self, key: str) -> str:
-        """What a register holds."""
+        """Read a register."""
         operation = self._history.begin(self._name, "read", key)
         value = await self._store.read(key)
         operation.ok(value)
         return value or "0"
 
     async def like(self, times: int) -> None:
-        """Count likes in a register, by reading and writing, and in a counter."""
+        """Count likes in two ways: by reading and writing a register, and with a counter."""
         for _ in range(times):
             await self.write("likes", f"{int(await self.read('likes')) + 1}")
             await self._store.add("likes")
 
 
 async def story(simulation: Simulation) -> None:
-    """All of it."""
+    """Run the scenario."""
     servers, history = SimulatedNodes(simulation, NAMES), History()
     for name in NAMES:
         simulation.host(f"user in the {name}")
@@ -59,7 +59,7 @@ async def story(simulation: Simulation) -> None:
         await east.write("motto", "tea")
         await east.like(10)
         await servers.converged()
-        print("Two servers, and both take writes. East has a motto, and 10 likes.")
+        print("Both servers accept writes. East sets a motto and receives 10 likes.")
         await show()
 
         simulation.partition(*NAMES)
@@ -67,22 +67,24 @@ async def story(simulation: Simulation) -> None:
         await west.write("motto", "coffee")
         await east.like(3)
         await west.like(5)
-        print("The network between them is cut. Both get another motto; east gets 3 likes, west 5.")
+        print(
+            "The network is partitioned. Both servers set a new motto. East receives 3 likes and west receives 5."
+        )
         await show()
 
         simulation.heal()
         await servers.converged()
-        print("The network is whole, and they have told each other what they have. The last write has won.")
+        print("The partition has healed and the servers have exchanged their changes. The last write wins.")
         await show()
         lost = {(write.key, write.value) for store in stores for write in await store.lost()}
         for key, value in sorted(lost):
-            print(f"Lost, as its writer and the winner's did not know of each other: {key}={value}")
+            print(f"Overwritten by a concurrent write: {key}={value}")
     print("\nCould a single server have given these answers?")
     print(check_kv([operation for operation in history.operations if operation.key == "motto"]))
 
 
 def main() -> None:
-    """Tell it all."""
+    """Run the simulation."""
     argparse.ArgumentParser(
         prog="python -m examples.replication.active_active", description=__doc__
     ).parse_args()

@@ -1,20 +1,20 @@
-"""A hybrid logical clock: stamps that follow the time of day, and never contradict what their server has seen."""
+"""A hybrid logical clock. Its timestamps follow the wall clock and are later than any that the server has seen."""
 
 from __future__ import annotations
 
 import msgspec
 
 MOST_AHEAD_MS = 60_000
-"""A stamp that is further ahead is refused: all clocks would follow it."""
+"""Timestamps further ahead than this are rejected, because they would pull all clocks forward."""
 
 
 class Stamp(msgspec.Struct, frozen=True, order=True):
-    """When something was written. Any two are in the same order everywhere.
+    """The timestamp of a write. Timestamps are totally ordered.
 
     Attributes:
-        ms: the time of day, or a later one that the server had seen in a stamp.
-        count: tells stamps of the same millisecond apart.
-        server: so that no two are equal.
+        ms: the wall clock time, or a later time that the server has seen in another timestamp.
+        count: orders timestamps within the same millisecond.
+        server: the server's name, which breaks ties.
     """
 
     ms: int
@@ -23,18 +23,18 @@ class Stamp(msgspec.Struct, frozen=True, order=True):
 
 
 class ClockAhead(ValueError):
-    """A stamp is of the future: its server's clock is wrong, or this one's."""
+    """A timestamp is too far in the future. The clock of one of the two servers is wrong."""
 
 
 class HybridClock:
-    """Gives stamps, each later than all that it has given or seen. The time of day is passed in."""
+    """Issues timestamps that are later than all it has issued or seen. The caller passes in the wall clock time."""
 
     def __init__(self, server: str) -> None:
         self._server = server
         self._latest = Stamp(0, 0, server)
 
     def stamp(self, now_ms: int) -> Stamp:
-        """A new one."""
+        """Return a new timestamp."""
         latest = self._latest
         if now_ms > latest.ms:
             self._latest = Stamp(now_ms, 0, self._server)
@@ -43,10 +43,10 @@ class HybridClock:
         return self._latest
 
     def see(self, stamp: Stamp, now_ms: int) -> None:
-        """Give only later stamps than this one from now on. Raises ClockAhead."""
+        """Advance the clock to at least `stamp`. Raises ClockAhead if it is too far in the future."""
         if stamp.ms > now_ms + MOST_AHEAD_MS:
             ahead_s = (stamp.ms - now_ms) / 1000
             raise ClockAhead(
-                f"a stamp of {stamp.server} is {ahead_s:.0f} s ahead; set the clocks of both servers"
+                f"a timestamp from {stamp.server} is {ahead_s:.0f} s ahead; synchronize the clocks of both servers"
             )
         self._latest = max(self._latest, stamp)

@@ -1,4 +1,4 @@
-"""The services: one for clients, one for the other servers."""
+"""The service interfaces for clients and for other servers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Numbers = Annotated[dict[str, int], Field(max_length=1000)]
 
 @rpcfw.service("replication.Shared")
 class SharedService(Protocol):
-    """Registers and counters. Any server answers from what it knows, and keeps what it has confirmed."""
+    """Registers and counters. Each server answers from its local data and persists writes before confirming them."""
 
     async def write(self, key: Key, value: Value) -> None:
         """Set a register."""
@@ -26,21 +26,21 @@ class SharedService(Protocol):
 
     @rpcfw.idempotent
     async def read(self, key: Key) -> str | None:
-        """What a register holds."""
+        """Return the value of a register."""
         ...
 
     async def add(self, key: Key, amount: Amount = 1) -> int:
-        """Change a counter, and see what it shows now."""
+        """Add to a counter and return its new value."""
         ...
 
     @rpcfw.idempotent
     async def total(self, key: Key) -> int:
-        """What a counter shows."""
+        """Return the value of a counter."""
         ...
 
     @rpcfw.idempotent
     async def lost(self) -> list[Write]:
-        """The latest writes that this server has seen lose against one whose writer did not know of them."""
+        """Return the recent writes that were overwritten by a concurrent write."""
         ...
 
 
@@ -50,5 +50,5 @@ class ChangesService(Protocol):
 
     @rpcfw.idempotent
     def beyond(self, known: Numbers) -> AsyncIterator[Change]:
-        """The changes that a server lacks which knows each source up to these numbers."""
+        """Stream the changes that the caller lacks, given its highest known change number per source."""
         ...

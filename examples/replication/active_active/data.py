@@ -1,7 +1,7 @@
-"""What a server has: registers, of which the last write wins, and counters, which lose nothing.
+"""A server's data: last-write-wins registers, and counters that never lose an update.
 
-Every change has a source, the server that took it, and a number there. So a server can say in a few words what it
-knows: the highest number of each source. What another one has beyond that is all it needs.
+Each change has a source, which is the server that accepted it, and a sequence number. A server summarizes its state as
+the highest number per source (a version vector), and only needs the changes beyond that.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ MOST_LOST = 1000
 
 
 class Write(msgspec.Struct, frozen=True, tag=True):
-    """A value of a register.
+    """A write to a register.
 
     Attributes:
-        seen: of each source the latest write to this register that its writer had before him.
+        seen: the number of the latest write to this register, per source, that preceded this write.
     """
 
     key: str
@@ -32,12 +32,12 @@ class Write(msgspec.Struct, frozen=True, tag=True):
     seen: dict[str, int]
 
     def has_seen(self, other: Write) -> bool:
-        """Whether it was meant to take the other's place."""
+        """Return whether this write was made with knowledge of `other`."""
         return self.seen.get(other.source, 0) >= other.number
 
 
 class Tally(msgspec.Struct, frozen=True, tag=True):
-    """What one server has added to a counter, and taken away, from the beginning."""
+    """The totals that one server has added to and subtracted from a counter."""
 
     key: str
     source: str
@@ -47,7 +47,7 @@ class Tally(msgspec.Struct, frozen=True, tag=True):
 
 
 class Known(msgspec.Struct, frozen=True, tag=True):
-    """All changes up to these numbers are known, or what has taken their place."""
+    """A marker that all changes up to these numbers have been received or superseded."""
 
     numbers: dict[str, int]
 
@@ -59,8 +59,8 @@ class Data:
     """The data of one server.
 
     Attributes:
-        known: the highest number of each source.
-        lost: writes that lost against one whose writer did not know of them; the latest of them.
+        known: the highest change number of each source.
+        lost: the most recent writes that were overwritten by a concurrent write.
     """
 
     def __init__(self, server: str) -> None:
@@ -72,16 +72,16 @@ class Data:
         self._by_number: dict[str, dict[int, Write | Tally]] = {}
 
     def has_same(self, other: Data) -> bool:
-        """Whether both have the same registers and counters."""
+        """Return whether `other` has the same registers and counters."""
         return (self._registers, self._counters) == (other._registers, other._counters)
 
     def value(self, key: str) -> str | None:
-        """What a register holds."""
+        """Return the value of a register."""
         write = self._registers.get(key)
         return None if write is None else write.value
 
     def total(self, key: str) -> int:
-        """What a counter shows."""
+        """Return the value of a counter."""
         return sum(tally.added - tally.removed for tally in self._counters.get(key, {}).values())
 
     def write(self, key: str, value: str, stamp: Stamp) -> Write:
@@ -105,13 +105,13 @@ class Data:
         return self.known[self.server]
 
     def restore(self, change: Change) -> None:
-        """Take in a change that this server has had on its disk, its own ones too."""
+        """Apply a change that was read from this server's disk, including its own changes."""
         self.merge(change)
         if not isinstance(change, Known) and change.source == self.server:
             self.known[self.server] = max(self.known[self.server], change.number)
 
     def merge(self, change: Change) -> None:
-        """Take in a change. Any order will do, and so will any number of times."""
+        """Merge a change. Merging is commutative and idempotent."""
         if isinstance(change, Known):
             self.known = {
                 source: max(self.known.get(source, 0), change.numbers.get(source, 0))
@@ -137,13 +137,13 @@ class Data:
                 self.lost.append(earlier)
 
     def _list(self, change: Write | Tally, before: Write | Tally | None) -> None:
-        """Have a change be found by its source and number, in place of the one before."""
+        """Index a change by source and number, replacing the change that it supersedes."""
         if before is not None:
             del self._by_number[before.source][before.number]
         self._by_number.setdefault(change.source, {})[change.number] = change
 
     def beyond(self, known: Mapping[str, int]) -> list[Change]:
-        """The changes that a server lacks which knows each source up to these numbers, in the order to merge them."""
+        """Return the changes missing from a server with the version vector `known`, in merge order."""
         new: list[Change] = []
         for source, changes in self._by_number.items():
             numbers = range(known.get(source, 0) + 1, self.known.get(source, 0) + 1)

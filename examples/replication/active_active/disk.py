@@ -1,4 +1,4 @@
-"""A server's changes on its disk. Format, checksums and shared syncs are those of Raft's journal."""
+"""Durable storage for a server's changes. It reuses the Raft journal's format, checksums and batched syncs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _READER: msgspec.json.Decoder[Change] = msgspec.json.Decoder(Change)
 
 
 class ChangeStore:
-    """Make it with `open`. After an error of the disk it writes nothing more."""
+    """A journal of changes. Create it with `open`. After a disk error, all further writes fail."""
 
     def __init__(self, journal: Journal, count: int) -> None:
         self._journal = journal
@@ -24,14 +24,14 @@ class ChangeStore:
 
     @classmethod
     async def open(cls, storage: Storage) -> tuple[ChangeStore, list[Change]]:
-        """Gives what was written, too."""
+        """Open the store. Return it together with the changes that it contains."""
         journal, stored = await Journal.open(storage)
         return cls(journal, len(stored.entries)), [
             _READER.decode(entry.data or b"") for entry in stored.entries
         ]
 
     async def close(self) -> None:
-        """Let the write that is under way end."""
+        """Wait for the write in progress and close the store."""
         await self._journal.close()
 
     def write(self, changes: Iterable[Change] = ()) -> asyncio.Future[None]:

@@ -1,4 +1,4 @@
-"""A server: it takes reads and writes by itself, and asks the others for what it lacks."""
+"""An active-active server, which handles reads and writes locally and pulls missing changes from its peers."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from examples.replication.active_active.disk import ChangeStore
 from examples.replication.peers import check
 
 GAP_S = 0.1
-"""Between two questions to a server."""
+"""Interval between polls of a peer."""
 AHEAD_S = 1.0
-"""The same, if some of its changes were refused as ahead of time."""
+"""Additional delay after some of a peer's changes were rejected for being ahead of the clock."""
 BATCH = 1000
-"""Changes that are taken in before the disk has to have them."""
+"""Maximum number of changes to merge before writing them to disk."""
 
 logger = logging.getLogger(__name__)
 
 
 class Node(SharedService, ChangesService):
-    """One server.
+    """An active-active server.
 
     Args:
-        name: its own; no other server may have it, nor one whose disk was lost.
-        disk: with what was written to it; from `ChangeStore.open`.
-        time_of_day: in seconds since 1970, such as `time.time`.
+        name: a unique name. Never reuse the name of a server whose disk was lost.
+        disk: the result of `ChangeStore.open`.
+        time_of_day: a function that returns the Unix timestamp, such as `time.time`.
 
     Attributes:
-        data: what it has.
+        data: the server's registers and counters.
     """
 
     def __init__(
@@ -70,12 +70,12 @@ class Node(SharedService, ChangesService):
     async def beyond(self, known: dict[str, int]) -> AsyncIterator[Change]:
         changes = self.data.beyond(known)
         if changes:
-            await self._disk.write()  # a number that another server has heard of must not be given again
+            await self._disk.write()  # sync first, so that a crash cannot reuse a number that a peer has seen
         for change in changes:
             yield change
 
     async def follow(self, other: ChangesService) -> None:
-        """Take in what another server has, for ever."""
+        """Pull changes from a peer until cancelled."""
         while True:
             try:
                 if not await self.take(other.beyond(self.data.known)):
@@ -85,7 +85,7 @@ class Node(SharedService, ChangesService):
             await asyncio.sleep(GAP_S)
 
     async def take(self, changes: AsyncIterator[Change]) -> bool:
-        """Merge changes. False if some were left for later, since their time has not come."""
+        """Merge changes. Return False if some were deferred because their timestamps are in the future."""
         batch: list[Change] = []
         ahead: ClockAhead | None = None
         async for change in changes:
@@ -95,7 +95,8 @@ class Node(SharedService, ChangesService):
             except ClockAhead as error:
                 ahead = error
                 continue
-            if ahead is None or not isinstance(change, Known):  # otherwise it would not be sent again
+            # Merging `Known` would stop deferred changes from being resent.
+            if ahead is None or not isinstance(change, Known):
                 self.data.merge(change)
                 batch.append(change)
             if len(batch) == BATCH:

@@ -1,4 +1,4 @@
-"""Runs a server: ``python -m examples.replication.active_active.server NAME DIRECTORY a=tcp://... b=tcp://...``."""
+"""Run a server: ``python -m examples.replication.active_active.server NAME DIRECTORY a=tcp://... b=tcp://...``."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ async def serving(
     time_of_day: Callable[[], float] = time.time,
     listen: str | None = None,
 ) -> AsyncIterator[Node]:
-    """Run one of the servers. A fatal error, such as one of its disk, ends the block.
+    """Run one of the servers. A fatal error, such as a disk failure, aborts the block.
 
     Args:
-        name: which.
-        servers: the addresses of all, this one too.
-        storage: for its changes.
-        time_of_day: in seconds since 1970.
-        listen: where to listen, if that is not its address.
+        name: this server's name.
+        servers: the addresses of all servers by name, including this one.
+        storage: storage for this server's changes.
+        time_of_day: a function that returns the Unix timestamp.
+        listen: the address to listen on. Defaults to the server's address.
     """
     disk = await ChangeStore.open(storage)
     node = Node(name, disk, time_of_day)
@@ -63,13 +63,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m examples.replication.active_active.server", description=__doc__
     )
-    parser.add_argument("name", help="which of the servers this is")
-    parser.add_argument("directory", type=Path, help="for its files; each server has its own")
-    parser.add_argument("servers", nargs="+", metavar="NAME=URL", help="all servers, this one too")
+    parser.add_argument("name", help="name of this server")
+    parser.add_argument("directory", type=Path, help="data directory; each server needs its own")
+    parser.add_argument("servers", nargs="+", metavar="NAME=URL", help="all servers, including this one")
     options = parser.parse_args()
     servers = dict(server.partition("=")[::2] for server in options.servers)
     if options.name not in servers:
-        parser.error(f"{options.name!r} is none of the servers {', '.join(servers)}")
+        parser.error(f"{options.name!r} is not one of the servers {', '.join(servers)}")
     run(options.name, serve(options.name, options.directory, servers))
 
 

@@ -13,10 +13,10 @@ from rpcfw.testing import Host, SimStorage, Simulation
 
 
 class SimulatedNodes:
-    """Servers of these names, each on a host of the same name.
+    """The named servers, each on a simulated host of the same name.
 
     Attributes:
-        nodes: as they were started last.
+        nodes: the most recently started instance of each server.
     """
 
     def __init__(self, simulation: Simulation, names: Sequence[str]) -> None:
@@ -26,12 +26,12 @@ class SimulatedNodes:
             simulation.host(name, self._serve)
 
     def connect(self, name: str) -> rpcfw.Client:
-        """A client of one of them."""
+        """Create a client for one server."""
         return connect(self._servers[name])
 
     async def converged(self) -> None:
-        """Wait until all have the same."""
-        while len(self.nodes) < len(self._servers) or not self._are_alike():  # noqa: ASYNC110  # no event tells
+        """Wait until all servers have the same data."""
+        while len(self.nodes) < len(self._servers) or not self._are_alike():  # noqa: ASYNC110  # no event for this
             await asyncio.sleep(0.1)
 
     def _are_alike(self) -> bool:

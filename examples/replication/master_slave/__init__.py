@@ -1,4 +1,4 @@
-"""Master and slaves in the manner of MySQL: a binary log, relay logs, failover by heartbeats, fencing by epochs.
+"""MySQL-style master-slave replication, with a binary log, relay logs, heartbeat failover and epoch fencing.
 
-To be read from `log`, `master` and `failover` on, which do no I/O; `replica` and `server` run them as services.
+Start reading at `log`, `master` and `failover`, which perform no I/O. `replica` and `server` run them as services.
 """

@@ -1,4 +1,4 @@
-"""A master is cut off while clients write, semi-synchronously and asynchronously. On simulated hosts."""
+"""Simulate a partitioned master under write load, with semi-synchronous and with asynchronous replication."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from examples.replication.peers import connect
 from rpcfw.testing import Simulation, simulate
 
 NEAR, FAR = "near", "far"
-"""Two clients; the first one remains on the master's side."""
+"""The two clients. The first stays on the master's side of the partition."""
 GAP_S = 0.05
-"""Between two writes of a client."""
+"""Delay between a client's writes."""
 
 
 class Writer:
@@ -30,7 +30,7 @@ class Writer:
         self._client = client
 
     async def write(self, times: int) -> int:
-        """Write this number of times, and return how many writes were acknowledged."""
+        """Write `times` times and return the number of acknowledged writes."""
         before = len(self.receipts)
         await self._host.call(partial(self._write, times))
         return len(self.receipts) - before
@@ -44,7 +44,7 @@ class Writer:
 
 
 async def story(simulation: Simulation, options: Options) -> None:
-    """One master cut off, and back again."""
+    """Partition the master from the other servers, then heal the partition."""
     servers = SimulatedServers(simulation, [options] * 3)
     old = await servers.master()
     others = [name for name in servers.names if name != old]
@@ -56,20 +56,22 @@ async def story(simulation: Simulation, options: Options) -> None:
 
         simulation.partition([old, NEAR], [ARBITER, FAR, *others])
         print(
-            f"The network parts. {old} has one client on its side, the slaves have the other. Both go on to write."
+            f"The network is partitioned. One client can reach {old} and the other the slaves. Both keep writing."
         )
         epoch = servers.replicas[old].epoch
         writing = asyncio.create_task(far.write(20))
-        print(f"Of 10 writes {old} acknowledges {await near.write(10)}.")
+        print(f"{old} acknowledges {await near.write(10)} of 10 writes.")
         new = await servers.master(after=epoch)
-        print(f"The lease of {old} ends, and {new} is promoted.")
-        print(f"Of 10 writes {old} now acknowledges {await near.write(10)}.")
+        print(f"The lease of {old} expires, and {new} is promoted.")
+        print(f"{old} now acknowledges {await near.write(10)} of 10 writes.")
         await writing
 
         simulation.heal()
         await asyncio.sleep(2.0)
         dropped = (await servers.replicas[old].status()).dropped
-        print(f"The network is whole. {old} is a slave, and has dropped what only it had: {count(dropped)}.")
+        print(
+            f"The partition has healed. {old} is now a slave and has discarded {count(dropped)} that only it had."
+        )
         await show(servers)
     log = servers.replicas[new].log
     receipts = near.receipts + far.receipts
@@ -79,12 +81,12 @@ async def story(simulation: Simulation, options: Options) -> None:
 
 
 def count(writes: int) -> str:
-    """A number of writes in words."""
+    """Format a number of writes."""
     return f"{writes} write{'s' * (writes != 1)}"
 
 
 async def show(servers: SimulatedServers) -> None:
-    """A table of the servers."""
+    """Print the status of the servers as a table."""
     row: Callable[..., str] = "  {:8}{:14}{:>5}{:>13}{:>9}".format
     print("\n" + row("server", "role", "epoch", "log ends at", "applied"))
     for name in servers.names:
@@ -94,7 +96,7 @@ async def show(servers: SimulatedServers) -> None:
 
 
 def main() -> None:
-    """Tell it all."""
+    """Run the simulation in both modes."""
     argparse.ArgumentParser(
         prog="python -m examples.replication.master_slave", description=__doc__
     ).parse_args()

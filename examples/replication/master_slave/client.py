@@ -1,4 +1,4 @@
-"""A client for all servers, which finds the master and follows when that changes."""
+"""A client that finds the master and follows it across failovers."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ from rpcfw.middleware import Retry
 from rpcfw.router import ToLeader
 
 _CLUSTER = rpcfw.ClusterOptions(
-    routers=[ToLeader()],  # the next call begins where the last one ended
+    routers=[ToLeader()],  # send each call to the last known master
     heartbeat_s=0.5,
-    max_missed_heartbeats=2,  # a master without power is given up after a second
+    max_missed_heartbeats=2,  # an unresponsive master is marked as down after one second
     outlier=None,  # redirects to the master are not failures
 )
 
 
 def connect(servers: Collection[str]) -> rpcfw.Client:
-    """A call waits through a failover, as long as its deadline allows. One that may have run is not repeated."""
+    """Create a client whose calls wait through a failover until their deadline.
+
+    Calls that may have run are not retried.
+    """
     budget = RetryBudget(
         reserve=math.inf
-    )  # after a failover all calls are repeated, which the new master can take
+    )  # a failover makes all calls retry, which the new master can handle
     retry = Retry(attempts=100, max_wait_s=0.3, budget=budget)
     return rpcfw.connect(*servers, cluster=_CLUSTER, options=OPTIONS, retry=retry)

@@ -1,4 +1,4 @@
-"""The services: one for clients, one for slaves, and the failover service."""
+"""The service interfaces for clients, slaves and failover."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from examples.replication.master_slave.messages import (
 
 
 class NotCommitted(rpcfw.ServiceError):
-    """Not enough slaves have the write.
+    """The write was not replicated to enough slaves.
 
     Attributes:
-        reason: why not.
-        is_written: it is in the master's log, and may take effect later, or never. Otherwise nothing has happened.
+        reason: a description of the failure.
+        is_written: whether the write is in the master's log and may still take effect. If false, it had no effect.
     """
 
     reason: str
@@ -33,26 +33,26 @@ class NotCommitted(rpcfw.ServiceError):
 
 @rpcfw.service("replication.Store")
 class StoreService(Protocol):
-    """A value for each key. The master takes writes and reads; other servers send their callers there."""
+    """A key-value store. The master handles reads and writes, and other servers redirect callers to it."""
 
     @rpcfw.method(timeout_s=5.0, raises=[NotCommitted])
     async def write(self, key: Key, value: Value) -> Receipt:
-        """Set a value. The receipt says how many slaves have it."""
+        """Set a value. The receipt reports how many slaves have stored it."""
         ...
 
     @rpcfw.idempotent
     async def read(self, key: Key) -> str | None:
-        """The latest value."""
+        """Return the latest value of a key."""
         ...
 
     @rpcfw.idempotent
     async def read_here(self, key: Key) -> str | None:
-        """The value as this server has it, perhaps late. A cold standby has none."""
+        """Return this server's copy of a value, which may be stale. A cold standby has no values."""
         ...
 
     @rpcfw.idempotent
     async def status(self) -> Status:
-        """This server's role, and where its log ends."""
+        """Return this server's role and log position."""
         ...
 
 
@@ -64,18 +64,18 @@ class BinaryLogService(Protocol):
     async def copy(
         self, slave: str, epoch: int, after: Position, committed: Annotated[int, Field(ge=0)]
     ) -> Batch:
-        """Ask for what follows, and say that the log up to `after` is on the slave's disk.
+        """Confirm that the slave has synced the log up to `after`, and request the changes that follow.
 
-        If there is nothing new, the answer waits a little.
+        If there are no new changes, the call waits briefly.
         """
         ...
 
 
 @rpcfw.service("replication.Failover")
 class FailoverService(Protocol):
-    """Decides who is the master."""
+    """Selects the master."""
 
     @rpcfw.idempotent
     async def heartbeat(self, beat: Heartbeat) -> HeartbeatReply:
-        """Say that a server is alive, and hear who is the master."""
+        """Report that a server is alive, and return the current master."""
         ...

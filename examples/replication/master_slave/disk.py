@@ -1,4 +1,4 @@
-"""A server's log and epoch on its disk. Format, checksums and shared syncs are those of Raft's journal."""
+"""Durable storage for a server's log and epoch. It reuses the Raft journal's format, checksums and batched syncs."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ from rpcfw.storage import Storage
 
 
 class LogStore:
-    """Make it with `open`. After an error of the disk it writes nothing more."""
+    """A journal of changes and epochs. Create it with `open`. After a disk error, all further writes fail."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
 
     @classmethod
     async def open(cls, storage: Storage) -> tuple[LogStore, Log, int]:
-        """Gives the log and the latest epoch that were written, too."""
+        """Open the store. Return it together with the stored log and the latest epoch."""
         journal, stored = await Journal.open(storage)
         return cls(journal), Log(_read(entry) for entry in stored.entries), stored.hard_state.term
 
     async def close(self) -> None:
-        """Let the write that is under way end."""
+        """Wait for the write in progress and close the store."""
         await self._journal.close()
 
     def write(self, changes: Iterable[Change]) -> asyncio.Future[None]:
-        """Write changes, in place of all that the log has from the first one on.
+        """Write changes, replacing the stored log from the first change onwards.
 
-        The future is done when they are synced. Writes take place in the order of the calls; those that come during a
-        sync share the next one.
+        The future resolves when they are synced. Writes happen in call order, and those made during a sync share the
+        next one.
         """
         return self._write(None, tuple(_entry(change) for change in changes))
 
     def write_epoch(self, epoch: int) -> asyncio.Future[None]:
-        """The same for the epoch."""
+        """Write the epoch. The future resolves when it is synced."""
         return self._write(HardState(epoch), ())
 
     def _write(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> asyncio.Future[None]:

@@ -1,7 +1,7 @@
-"""Decides which server is the master: a state machine without I/O, which is given heartbeats and the time.
+"""The failover state machine, which selects the master from heartbeats and the current time. It performs no I/O.
 
-The master has a lease that each of its heartbeats renews. When it is over, on the master's own clock too, the service
-begins a new epoch, has the servers forget the old master, and promotes the one whose log is the latest.
+Each heartbeat from the master renews its lease. Once the lease has expired even on the master's clock, the service
+starts a new epoch. It waits for the servers to drop the old master, then promotes the one with the most recent log.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from examples.replication.master_slave.messages import Heartbeat, HeartbeatReply
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What the service keeps on its disk: the present epoch, and its master once there is one."""
+    """The durable state of the failover service: the current epoch, and its master once one is selected."""
 
     epoch: int = 0
     master: str | None = None
 
 
 class Failover:
-    """Decides on the master of a group of servers.
+    """Selects the master of a group of servers.
 
-    Write `decision` to the disk whenever it has changed, before the reply is sent.
+    Whenever `decision` changes, write it to disk before sending the reply.
 
     Args:
-        servers: their addresses.
-        copies: how many slaves have a write before it is acknowledged; 0: none.
-        lease_s: how long a master may go on without hearing from this service.
-        drift: how many times as fast the fastest clock may be as the slowest.
-        decision: what was decided before this service was started.
-        now: the time, in seconds of any clock that does not go back.
+        servers: the addresses of the servers.
+        copies: number of slaves that must store a write before it is acknowledged.
+        lease_s: how long a master may continue without a reply from this service.
+        drift: the maximum ratio between the fastest and the slowest clock rate.
+        decision: the stored decision from before this service started.
+        now: the current time in seconds, from any monotonic clock.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Failover:
             raise ValueError(f"lease_s={lease_s} must be above 0, and drift={drift} at least 1")
         self.decision = decision
         self._servers = sorted(servers)
-        # A write is on 1 + copies disks, so one of any other (servers - copies) has it.
+        # A write is on 1 + copies disks, so any (servers - copies) servers include one that has it.
         self._needed = len(servers) - copies if copies else 1
         self._lease_s = lease_s
         self._longest_lease_s = lease_s * drift
@@ -58,12 +58,12 @@ class Failover:
         self._logs: dict[str, Position] = {}
 
     def on_heartbeat(self, beat: Heartbeat, now: float) -> HeartbeatReply:
-        """Hear that a server is alive, and tell it what to do."""
+        """Process a server's heartbeat and return the reply."""
         if beat.server not in self._servers:
-            raise ValueError(f"{beat.server!r} is none of the servers {', '.join(self._servers)}")
+            raise ValueError(f"{beat.server!r} is not one of the servers {', '.join(self._servers)}")
         self._heard[beat.server] = now
         master = self.decision.master
-        if beat.epoch > self.decision.epoch:  # this service has lost its disk, and somebody may have a lease
+        if beat.epoch > self.decision.epoch:  # this service lost its disk, and a lease may still be active
             self.decision = Decision(beat.epoch + 1)
             self._ends = now + self._longest_lease_s
             self._logs = {}
@@ -78,7 +78,7 @@ class Failover:
         return HeartbeatReply(self.decision.epoch, self.decision.master, self._lease_s)
 
     def _promote(self, now: float) -> None:
-        """Choose among the servers that have forgotten the old master, once all that are alive have."""
+        """Promote the server with the most recent log, once all live servers have joined the new epoch."""
         alive = {server for server, at in self._heard.items() if now - at < self._lease_s}
         if len(self._logs) >= self._needed and alive <= self._logs.keys():
             master = max(self._servers, key=lambda server: self._logs.get(server, Position(-1)))

@@ -18,7 +18,7 @@ _FILE = "decision"
 
 
 class Arbiter(FailoverService):
-    """Make it with `open`. It replies when its decision is on its disk."""
+    """The failover service. Create it with `open`. It syncs each decision to disk before replying."""
 
     def __init__(self, failover: Failover, storage: Storage) -> None:
         self._failover = failover
@@ -30,7 +30,7 @@ class Arbiter(FailoverService):
     async def open(
         cls, storage: Storage, servers: Collection[str], copies: int, lease_s: float = LEASE_S
     ) -> Arbiter:
-        """Go on from what was decided. See `Failover` for the arguments."""
+        """Create the service from its stored decision. See `Failover` for the arguments."""
         decision = Decision()
         if _FILE in await storage.list_files():
             epoch, master = json.loads(await storage.read(_FILE))

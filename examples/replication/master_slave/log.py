@@ -1,4 +1,4 @@
-"""A log of changes: the master's binary log, a slave's relay log. A slave that is promoted goes on with its own."""
+"""A log of changes, used as the master's binary log and as a slave's relay log. Promotion keeps the same log."""
 
 from __future__ import annotations
 
@@ -9,37 +9,37 @@ from examples.replication.master_slave.messages import Change, Position
 
 MOST_CHANGES = 1000
 MOST_CHARACTERS = 256 * 1024
-"""Of one batch; a larger change goes alone."""
+"""Maximum size of a batch. A larger change is sent on its own."""
 
 
 class Log:
-    """Changes in their order. The first has the index 1."""
+    """An ordered list of changes. Indexes start at 1."""
 
     def __init__(self, changes: Iterable[Change] = ()) -> None:
         self._changes = list(changes)
 
     @property
     def last(self) -> Position:
-        """Where it ends."""
+        """The position of the last change."""
         return self.at(len(self._changes))
 
     def at(self, index: int) -> Position:
-        """The position of a change."""
+        """Return the position of the change at `index`."""
         return self._changes[index - 1].position if index else Position()
 
     def append(self, epoch: int, key: str | None = None, value: str | None = None) -> Change:
-        """Add a change of the master."""
+        """Append a new change on the master."""
         change = Change(Position(epoch, len(self._changes) + 1), key, value)
         self._changes.append(change)
         return change
 
     def shared_with(self, other: Position) -> Position:
-        """Up to where a log that ends at `other` can be the same as this one."""
+        """Return the last position that a log ending at `other` can have in common with this one."""
         known = bisect.bisect_right(self._changes, other.epoch, key=lambda change: change.position.epoch)
         return self.at(min(other.index, known))
 
     def between(self, after: int, last: int) -> tuple[Change, ...]:
-        """The changes after one index and up to another, as many as fit into a batch."""
+        """Return up to one batch of the changes from index `after` (exclusive) to `last` (inclusive)."""
         found: list[Change] = []
         characters = 0
         for change in self._changes[after : min(last, after + MOST_CHANGES)]:
@@ -50,9 +50,9 @@ class Log:
         return tuple(found)
 
     def replace(self, after: Position, changes: Sequence[Change]) -> tuple[list[Change], int] | None:
-        """Take the master's changes: what of that is new, and how many changes of this log had to go for it.
+        """Merge changes from the master. Return the new changes and the number of local changes discarded.
 
-        None if this log has something else at `after`.
+        Return None if this log does not match at `after`.
         """
         if after.index > len(self._changes) or self.at(after.index) != after:
             return None

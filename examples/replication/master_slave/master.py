@@ -1,4 +1,4 @@
-"""What a master knows of its log: what is on its own disk, what slaves have, and so what is committed."""
+"""The master's replication state: what is synced locally, what each slave has, and what is committed."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from examples.replication.master_slave.messages import Position
 
 
 class Master:
-    """The master of one epoch. It begins with a change of its own, and knows what is committed once that is.
+    """The master of one epoch. It starts by writing a no-op, and knows the commit index once that is committed.
 
     Args:
-        slaves: their addresses, each with the time when it was last heard of. At first that is now.
-        copies: how many of them must have a change on their disks before it is committed; 0: none.
+        slaves: the last contact time of each slave, by address. Initially this is the current time.
+        copies: number of slaves that must sync a change before it is committed.
 
     Attributes:
-        opening: that first change.
-        synced: up to this index the log is on its own disk. Slaves get no more than that, so that none of them ever has
-            what a restarted master does not know.
+        opening: the no-op that starts the epoch.
+        synced: the index up to which the master has synced its log. Slaves only receive synced changes, so they are
+            never ahead of a restarted master.
     """
 
     def __init__(self, epoch: int, log: Log, slaves: Mapping[str, float], copies: int) -> None:
@@ -32,31 +32,31 @@ class Master:
         self._alone = 0
 
     def on_synced(self, index: int) -> None:
-        """The log is on its disk up to here."""
+        """Record that the log is synced up to `index`."""
         self.synced = max(self.synced, index)
 
     def on_copied(self, slave: str, last: Position, now: float) -> None:
-        """A slave has asked for more. Its log is on its disk up to `last`, which may be another than here."""
+        """Record a slave's request. Its log is synced up to `last`, but may differ from the master's."""
         if slave in self._copied:
             self._heard[slave] = now
             if last.index <= self._log.last.index and self._log.at(last.index) == last:
                 self._copied[slave] = last.index
 
     def copies_of(self, index: int) -> int:
-        """How many slaves have a change."""
+        """Return the number of slaves that have the change at `index`."""
         return sum(copied >= index for copied in self._copied.values())
 
     def has_slaves(self, since: float) -> bool:
-        """Whether enough of them have asked for something since then."""
+        """Return whether enough slaves have made a request since the given time."""
         return sum(at >= since for at in self._heard.values()) >= self._copies
 
     def go_on_alone(self, index: int) -> None:
-        """Commit up to here what is on its own disk, though slaves lack it."""
+        """Allow changes up to `index` to commit without the required copies."""
         self._alone = max(self._alone, index)
 
     @property
     def committed(self) -> int:
-        """Up to this index changes may be applied; 0 as long as the first one of this epoch may not be."""
+        """The index up to which changes may be applied. It is 0 until the epoch's first change is committed."""
         index = self.synced
         if self._copies:
             index = min(index, sorted(self._copied.values(), reverse=True)[self._copies - 1])

@@ -13,9 +13,9 @@ Value = Annotated[str, Field(max_length=16_384)]
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """A place in a log: that of a change, or 0 before the first. A later epoch counts for more than a longer log.
+    """The position of a change in a log, or 0 before the first. Positions compare by epoch, then by index.
 
-    An epoch has one master, so two logs that have a change of the same position are the same up to there.
+    Each epoch has one master, so two logs that contain the same position are identical up to that point.
     """
 
     epoch: int = 0
@@ -24,7 +24,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One line of the log. Without a key it changes nothing: a master begins its epoch with it."""
+    """A log entry. An entry without a key is the no-op that starts an epoch."""
 
     position: Position
     key: str | None = None
@@ -33,12 +33,12 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What a slave has to write next.
+    """The next changes for a slave to write.
 
     Attributes:
-        after: what precedes the changes. A slave that has something else there has to look further back.
-        changes: they replace all that the slave has after that.
-        committed: up to this index changes may be applied.
+        after: the position that precedes the changes. If it does not match, the slave must request an earlier one.
+        changes: the changes, which replace everything in the slave's log after that position.
+        committed: the index up to which changes may be applied.
     """
 
     after: Position
@@ -48,12 +48,12 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A server is alive.
+    """A server's report to the failover service.
 
     Attributes:
-        server: its address.
-        epoch: the latest one it knows. It has forgotten the masters of all earlier ones, and that is on its disk.
-        last: where its log ends, as far as that is on its disk.
+        server: the server's address.
+        epoch: the latest epoch that the server has stored. It no longer follows the masters of earlier epochs.
+        last: the position up to which its log is synced.
     """
 
     server: str
@@ -63,12 +63,12 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """The failover service's answer.
+    """The failover service's reply to a heartbeat.
 
     Attributes:
-        epoch: the present one.
-        master: its master; None while one is looked for.
-        lease_s: how long the master may go on after it sent the heartbeat.
+        epoch: the current epoch.
+        master: the current master, or None while one is being selected.
+        lease_s: the duration of the master's lease, counted from when it sent the heartbeat.
     """
 
     epoch: int
@@ -78,11 +78,11 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """What a client is told of its write.
+    """The acknowledgement of a write.
 
     Attributes:
-        position: where it stands in the log.
-        copies: on how many slaves' disks it surely is. With 0 it is lost if the master's disk is.
+        position: the write's position in the log.
+        copies: number of slaves known to have synced it. If 0, losing the master's disk loses the write.
     """
 
     position: Position
@@ -91,14 +91,14 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What a server says of itself.
+    """The status of a server.
 
     Attributes:
         role: "master", "hot standby" or "cold standby".
-        epoch: the latest it knows.
-        last: where its log ends.
-        applied: up to which index its data has the changes.
-        dropped: how many changes it had that the present master did not, and gave up, since it was started.
+        epoch: the latest epoch that the server knows.
+        last: the position of the last change in its log.
+        applied: the index of the last change applied to its data.
+        dropped: number of changes it has discarded since startup because the current master did not have them.
     """
 
     role: str

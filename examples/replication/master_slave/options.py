@@ -8,15 +8,15 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What a server does as master, and as slave.
+    """A server's replication options.
 
     Attributes:
-        copies: how many slaves have a write on their disks before it is acknowledged; 0: asynchronous. The same for all
-            servers, and for the failover service.
-        alone: what becomes of a write if they do not answer in time: "refuse" it, or "accept" it with a receipt that
-            says how many have it.
-        patience_s: that time.
-        is_cold: as a slave it only keeps the log, and applies it when it is promoted.
+        copies: number of slaves that must sync a write before it is acknowledged, or 0 for asynchronous replication.
+            Use the same value on all servers and the failover service.
+        alone: whether to "refuse" or "accept" a write if the slaves do not confirm it in time. The receipt of an
+            accepted write reports the actual number of copies.
+        patience_s: how long to wait for the slaves.
+        is_cold: whether the server only stores the log while it is a slave, and applies it when promoted.
     """
 
     copies: int = 1

@@ -1,4 +1,4 @@
-"""A server's services, and its tasks: heartbeats, and for a slave those that receive and apply the master's log."""
+"""A server's services and background tasks, which send heartbeats and receive and apply the master's log."""
 
 from __future__ import annotations
 
@@ -30,21 +30,21 @@ from examples.replication.peers import check
 
 BEAT_S = 0.2
 POLL_S = 0.5
-"""How long a slave's question waits for news; its next one tells the master that the slave is there."""
+"""How long a slave's request waits for new changes. Each request also shows the master that the slave is alive."""
 
 
 class Replica(StoreService, BinaryLogService):
-    """One server.
+    """A server that acts as either master or slave.
 
     Args:
-        address: its own, as clients and other servers know it.
-        disk: with its log and epoch; from `LogStore.open`.
-        others: the other servers.
-        start: runs something in the background. When that fails, so does the server.
+        address: the address by which clients and other servers know this server.
+        disk: the result of `LogStore.open`.
+        others: stubs for the other servers, by address.
+        start: starts a background task. If the task fails, the server stops.
 
     Attributes:
-        log: its binary or relay log.
-        epoch: the latest it knows.
+        log: the binary log or relay log.
+        epoch: the latest known epoch.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Replica(StoreService, BinaryLogService):
 
     @property
     def is_master(self) -> bool:
-        """Whether it takes writes."""
+        """Whether this server currently accepts writes."""
         return self._master is not None and self._leads(self._master)
 
     # ------------------------------------------------------------------------------------------------ clients
@@ -82,7 +82,7 @@ class Replica(StoreService, BinaryLogService):
         master = self._leading()
         now = asyncio.get_running_loop().time()
         if self._options.alone == "refuse" and not master.has_slaves(now - self._options.patience_s):
-            raise NotCommitted("no slave copies the log", is_written=False)
+            raise NotCommitted("no slave is replicating the log", is_written=False)
         change = self.log.append(master.epoch, key, value)
         self._write(master, change)
         await self._commit(master, change.position.index)
@@ -111,15 +111,15 @@ class Replica(StoreService, BinaryLogService):
         raise rpcfw.Redirect(self._followed, retry_after_s=None if self._followed else BEAT_S)
 
     def _leads(self, master: Master) -> bool:
-        """Whether it is still the master, and no other can have been promoted."""
+        """Return whether this server is still the master and holds a valid lease."""
         return self._master is master and asyncio.get_running_loop().time() < self._lease_until
 
     def _write(self, master: Master, change: Change) -> None:
-        """Bring a change of the master to the disk, whether its writer waits or not."""
+        """Write a change to disk in the background, even if its caller is cancelled."""
         self._start(self._written(master, change.position.index, self._disk.write([change])))
 
     async def _commit(self, master: Master, index: int) -> None:
-        """Wait until a change is applied, for slaves only as long as the options say."""
+        """Wait until a change is applied. The options limit how long to wait for the slaves."""
         try:
             async with asyncio.timeout(self._options.patience_s):
                 await self._table.until(index)
@@ -130,7 +130,7 @@ class Replica(StoreService, BinaryLogService):
             self._advance(master)
             await self._table.until(index)
         if not self._leads(master):
-            raise NotCommitted("this server has ceased to be the master")
+            raise NotCommitted("this server is no longer the master")
 
     async def _written(self, master: Master, index: int, written: asyncio.Future[None]) -> None:
         await written
@@ -158,13 +158,13 @@ class Replica(StoreService, BinaryLogService):
         except TimeoutError:
             pass
         if self._master is not master:
-            raise rpcfw.Redirect(message=f"{self.address} has ceased to be the master of epoch {epoch}")
+            raise rpcfw.Redirect(message=f"{self.address} is no longer the master of epoch {epoch}")
         return Batch(shared, self.log.between(shared.index, master.synced), self._committed)
 
     # -------------------------------------------------------------------------------------------- as a slave
 
     async def receive(self, master: str) -> None:
-        """Copy the master's log to the relay log, for ever."""
+        """Copy the master's log into the relay log until cancelled."""
         after = self.log.last
         while True:
             try:
@@ -186,18 +186,18 @@ class Replica(StoreService, BinaryLogService):
             self._tell()
 
     async def _keep(self, changes: list[Change]) -> None:
-        """Write them to the relay log. The next question tells the master that they are on the disk."""
+        """Write changes to the relay log. The next request confirms them to the master."""
         await self._disk.write(changes)
 
     def _drop(self, kept: int, dropped: int) -> None:
-        """Forget changes that only this server had, and what they did to the data."""
+        """Discard changes that the master does not have, along with their effects on the data."""
         self._dropped += dropped
         self._committed = min(self._committed, kept)
         if self._table.applied > kept:
             self._table.clear()
 
     async def apply(self) -> None:
-        """Apply what is committed, for ever. A cold standby waits until it is promoted."""
+        """Apply committed changes until cancelled. A cold standby waits until it is promoted."""
         while True:
             changes = self.log.between(self._table.applied, self._committed)
             if not changes or (self._options.is_cold and self._master is None):
@@ -213,7 +213,7 @@ class Replica(StoreService, BinaryLogService):
     # ---------------------------------------------------------------------------------------------- heartbeats
 
     async def beat(self) -> None:
-        """Tell the failover service that this server is alive, and do what it says, for ever."""
+        """Send heartbeats to the failover service and act on its replies until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             sent = loop.time()
@@ -236,7 +236,7 @@ class Replica(StoreService, BinaryLogService):
             await asyncio.sleep(BEAT_S)
 
     async def _forget_master(self, epoch: int) -> None:
-        """Take part in a later epoch: neither lead nor follow in the earlier one, also after a restart."""
+        """Enter a later epoch and persist it, so that this server never leads or follows in an earlier one."""
         self._master = self._followed = None
         if self._receiving is not None:
             self._receiving.cancel()

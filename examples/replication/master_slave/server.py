@@ -1,7 +1,8 @@
-"""Runs a server, or the failover service, in a process of its own.
+"""Run a server or the failover service as a separate process.
 
-``python -m examples.replication.master_slave.server ADDRESS DIRECTORY FAILOVER SERVER...``; the failover service is
-started the same way, with its own address in both places.
+``python -m examples.replication.master_slave.server ADDRESS DIRECTORY FAILOVER SERVER...``
+
+To run the failover service, pass its address as both ADDRESS and FAILOVER.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ async def serving(
     options: Options,
     listen: str | None = None,
 ) -> AsyncIterator[Replica]:
-    """Run one of the servers. A fatal error, such as one of its disk, ends the block.
+    """Run one of the servers. A fatal error, such as a disk failure, aborts the block.
 
     Args:
-        address: its own.
-        servers: the addresses of all, this one too.
-        failover: the failover service's.
-        storage: for its log.
-        options: of this server.
-        listen: where to listen, if that is not its address.
+        address: this server's address.
+        servers: the addresses of all servers, including this one.
+        failover: the address of the failover service.
+        storage: storage for this server's log.
+        options: this server's replication options.
+        listen: the address to listen on. Defaults to `address`.
     """
     disk = await LogStore.open(storage)
     async with contextlib.AsyncExitStack() as stack:
@@ -77,12 +78,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m examples.replication.master_slave.server", description=__doc__
     )
-    parser.add_argument("address", help="of this server, such as tcp://127.0.0.1:7001")
-    parser.add_argument("directory", type=Path, help="for its files; each server has its own")
+    parser.add_argument("address", help="address of this server, such as tcp://127.0.0.1:7001")
+    parser.add_argument("directory", type=Path, help="data directory; each server needs its own")
     parser.add_argument("failover", help="address of the failover service")
     parser.add_argument("servers", nargs="+", metavar="server", help="addresses of all servers")
     parser.add_argument(
-        "--copies", type=int, default=1, help="slaves that must have a write; 0: asynchronous"
+        "--copies",
+        type=int,
+        default=1,
+        help="number of slaves that must store a write; 0 for asynchronous replication",
     )
     options = parser.parse_args()
     if options.address not in (options.failover, *options.servers):

@@ -21,16 +21,15 @@ ARBITER = "failover"
 
 
 def address(name: str) -> str:
-    """Where a host serves."""
+    """Return the address of a simulated host."""
     return f"tcp://{name}:7000"
 
 
 class SimulatedServers:
-    """A failover service and servers, each with the options of its place in the list.
+    """A failover service and one server per entry in `options`.
 
     Attributes:
-        replicas: the servers that were started last, by host.
-        masters: every master that was promoted, in its order: epoch, host, and true time.
+        replicas: the most recently started server on each host.
     """
 
     def __init__(self, simulation: Simulation, options: Sequence[Options]) -> None:
@@ -44,15 +43,15 @@ class SimulatedServers:
 
     @property
     def addresses(self) -> list[str]:
-        """All servers."""
+        """The addresses of all servers."""
         return [address(name) for name in self.names]
 
     def connect(self) -> rpcfw.Client:
-        """A client of theirs."""
+        """Create a client for the servers."""
         return connect(self.addresses)
 
     async def master(self, after: int = 0) -> str:
-        """The host of the master, as soon as there is one of a later epoch than this that takes writes."""
+        """Wait for a master that accepts writes in an epoch later than `after`, and return its host name."""
         while True:
             for name, replica in self.replicas.items():
                 if self.simulation.host(name).is_up and replica.epoch > after and replica.is_master:
@@ -75,7 +74,7 @@ class SimulatedServers:
 
 
 async def write(client: rpcfw.Client, key: str, value: str) -> Receipt | None:
-    """Write; None if that was not acknowledged."""
+    """Write a value. Return the receipt, or None if the write was not acknowledged."""
     try:
         return await client.stub(StoreService).write(key, value)
     except (rpcfw.RpcError, rpcfw.ServiceError):

@@ -1,4 +1,4 @@
-"""The data, as the log's changes up to an index have made it, and calls that wait for an index."""
+"""The key-value data produced by applying the log, with support for waiting until an index is applied."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from examples.replication.master_slave.messages import Change
 
 
 class ReplicatedTable:
-    """A value for each key.
+    """A key-value table.
 
     Attributes:
-        applied: up to this index it has the changes of the log.
+        applied: the index of the last applied change.
     """
 
     def __init__(self) -> None:
@@ -24,11 +24,11 @@ class ReplicatedTable:
         self._numbers = itertools.count()
 
     def get(self, key: str) -> str | None:
-        """A value, None where there is none."""
+        """Return the value of a key, or None if it does not exist."""
         return self._values.get(key)
 
     def apply(self, changes: Iterable[Change]) -> None:
-        """Take in the next changes of the log."""
+        """Apply the next changes from the log."""
         for change in changes:
             if change.key is not None:
                 self._values[change.key] = change.value
@@ -37,18 +37,18 @@ class ReplicatedTable:
             _wake(heapq.heappop(self._waiting)[2])
 
     def clear(self) -> None:
-        """Forget all: changes that were applied have left the log."""
+        """Reset the table after applied changes were removed from the log."""
         self._values, self.applied = {}, 0
 
     async def until(self, index: int) -> None:
-        """Wait for a change, or for `give_up`."""
+        """Wait until the change at `index` is applied or `give_up` is called."""
         if self.applied < index:
             waiting = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiting, (index, next(self._numbers), waiting))
             await waiting
 
     def give_up(self) -> None:
-        """Wake all that wait: their changes may never be applied."""
+        """Wake all waiters, because their changes may never be applied."""
         for _, _, waiting in self._waiting:
             _wake(waiting)
         self._waiting = []

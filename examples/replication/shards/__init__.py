@@ -1,1 +1,1 @@
-"""A cluster: each key belongs to one shard, and each shard is a Raft group of its own."""
+"""A sharded cluster. Each key belongs to one shard, and each shard is a separate Raft group."""

@@ -1,4 +1,4 @@
-"""Three shards of three servers lose some of these. On simulated hosts."""
+"""Simulate server crashes in a cluster of three shards with three servers each."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ KEYS = [f"user/{number}" for number in range(300)]
 
 
 async def story(simulation: Simulation) -> None:
-    """All of it."""
+    """Run the scenario."""
     shards = SimulatedShards(simulation, SHARDS)
     async with shards.connect(timeout_s=3.0) as store:
 
         async def write() -> Counter[str]:
-            """Write every key; gives how many writes each shard has taken."""
+            """Write every key and return the number of successful writes per shard."""
             outcomes = await asyncio.gather(*(store.put(key, b"") for key in KEYS), return_exceptions=True)
             for outcome in outcomes:
                 if isinstance(outcome, BaseException) and not isinstance(outcome, rpcfw.RpcError):
@@ -40,15 +40,15 @@ async def story(simulation: Simulation) -> None:
         print(
             f"{len(KEYS)} keys are written. Each belongs to one of three shards, each of which has three servers.\n"
         )
-        print("  {:36}".format("writes taken by shard") + "".join(f"{name:>9}" for name in SHARDS))
-        show("all servers are there", await write())
+        print("  {:36}".format("writes accepted by shard") + "".join(f"{name:>9}" for name in SHARDS))
+        show("all servers are up", await write())
         for name in SHARDS:
             simulation.host(f"{name}1").crash()
         show("one server of each shard crashes", await write())
         simulation.host("b2").crash()
-        show("a second one of shard b crashes", await write())
+        show("a second server of shard b crashes", await write())
         simulation.host("b2").restart()
-        show("it is back", await write())
+        show("that server restarts", await write())
 
     more = [*SHARDS, "d"]
     moved = sum(shard_of(key, more) != shard_of(key, SHARDS) for key in KEYS)
@@ -56,11 +56,11 @@ async def story(simulation: Simulation) -> None:
     print(
         f"\nA fourth shard would take {moved} of the {len(KEYS)} keys, and none would move between the others."
     )
-    print(f"By hash(key) % shards {by_remainder} would have to move.")
+    print(f"With hash(key) % shards, {by_remainder} keys would have to move.")
 
 
 def main() -> None:
-    """Tell it all."""
+    """Run the simulation."""
     argparse.ArgumentParser(prog="python -m examples.replication.shards", description=__doc__).parse_args()
     simulate(story)
 

@@ -1,4 +1,4 @@
-"""The client: a store that knows which shard has a key."""
+"""A client that routes each key to its shard."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from examples.replication.shards.placing import shard_of
 
 
 class ShardedStore:
-    """Several stores as one. Use it as ``async with``.
+    """A client for a store that is split into shards. Use it with ``async with``.
 
         async with ShardedStore({"a": "tcp://10.0.0.1:7001,tcp://10.0.0.2:7001,...", "b": ...}) as store:
             await store.put("tea", b"3")
 
     Args:
-        shards: by name, the addresses of each shard's servers, with commas between them. The names decide where keys
-            are, so they stay; addresses may change.
-        timeout_s: for each call.
-        token: the secret of all servers, if they have one.
+        shards: the comma-separated server addresses of each shard, by name. The names determine key placement, so they
+            must not change. The addresses may.
+        timeout_s: the timeout for each call.
+        token: the servers' shared secret, if they have one.
     """
 
     def __init__(self, shards: Mapping[str, str], *, timeout_s: float = 10.0, token: str = "") -> None:
         if not shards:
-            raise ValueError("shards={} has none: a key would belong nowhere")
+            raise ValueError("shards={} is empty: at least one shard is required")
         self._stores = {
             name: Store.connect(servers, timeout_s=timeout_s, token=token)
             for name, servers in sorted(shards.items())
@@ -46,22 +46,22 @@ class ShardedStore:
         await self._stack.aclose()
 
     def shard(self, key: str) -> Store:
-        """The store that has a key: for locks, leases, watches, and whatever else it can do with keys of one shard."""
+        """Return the `Store` of a key's shard. Use it for locks, leases, watches and other single-shard operations."""
         return self._stores[shard_of(key, self._stores)]
 
     async def get(self, key: str) -> bytes | None:
-        """The value of a key, None where there is none."""
+        """Return the value of a key, or None if it does not exist."""
         return await self.shard(key).get(key)
 
     async def put(self, key: str, value: bytes) -> int:
-        """Set a value; gives its revision in the key's shard."""
+        """Set a value and return its revision within the key's shard."""
         return await self.shard(key).put(key, value)
 
     async def delete(self, key: str) -> bool:
-        """Delete a key; whether there was one."""
+        """Delete a key and return whether it existed."""
         return await self.shard(key).delete(key)
 
     async def entries(self, prefix: str = "") -> list[Entry]:
-        """All entries whose keys have this prefix. The shards are not read at the same moment."""
+        """Return all entries whose keys have this prefix. The result is not a consistent snapshot across shards."""
         pages = await asyncio.gather(*(store.entries(prefix) for store in self._stores.values()))
         return sorted((entry for page in pages for entry in page.entries), key=lambda entry: entry.key)

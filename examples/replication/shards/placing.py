@@ -1,7 +1,7 @@
-"""Which shard a key belongs to, computed from the shards' names alone.
+"""Map keys to shards using only the shard names.
 
-Rendezvous hashing, a form of consistent hashing: each shard gets a score from its name and the key, and the highest
-wins. A shard that is added takes keys from all others, and no key moves between these.
+This uses rendezvous hashing, a form of consistent hashing. Each shard gets a score from its name and the key, and the
+highest score wins. A new shard takes keys from all others, and no keys move between the existing shards.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from hashlib import blake2b
 
 
 def shard_of(key: str, shards: Iterable[str]) -> str:
-    """The name of the key's shard."""
+    """Return the name of the key's shard."""
     return max(shards, key=lambda shard: (_score(key, shard), shard))
 
 

@@ -12,7 +12,7 @@ SERVERS = 3
 
 
 class SimulatedShards:
-    """Shards of these names; those of shard "a" have the hosts a1, a2 and a3."""
+    """The named shards on simulated hosts. Shard "a" runs on the hosts a1, a2 and a3."""
 
     def __init__(self, simulation: Simulation, names: Sequence[str]) -> None:
         self._groups = {name: [f"{name}{number}" for number in range(1, SERVERS + 1)] for name in names}
@@ -21,7 +21,7 @@ class SimulatedShards:
                 simulation.host(host, self._serve)
 
     def connect(self, timeout_s: float = 10.0) -> ShardedStore:
-        """A client of theirs."""
+        """Create a client for the shards."""
         return ShardedStore(
             {name: ",".join(self._addresses(name)) for name in self._groups}, timeout_s=timeout_s
         )

@@ -1,12 +1,12 @@
-"""Databases behind one small interface: functions that run in a local transaction.
+"""A small common interface to databases, based on functions that run in a local transaction.
 
-| where | what |
+| Module | Purpose |
 |---|---|
-| `interface` | what schemes and services know of a database |
-| `sqlite` | a file of SQLite |
-| `server` | several connections to a server, and what to do when it is away |
-| `postgresql`, `mariadb` | a connection to one |
-| `placeholders` | `?` in statements, for drivers that have something else there |
+| `interface` | the protocols that schemes and services use |
+| `sqlite` | SQLite files |
+| `server` | connection pooling and reconnection for database servers |
+| `postgresql`, `mariadb` | a single connection to each kind of server |
+| `placeholders` | conversion of `?` placeholders for drivers that use another style |
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ __all__ = [
 
 
 def database_at(where: str | Path, schema: Sequence[str] = ()) -> Database:
-    """The database at a ``postgresql://`` or ``mysql://`` URL, or in a file of SQLite.
+    """Open the database at a ``postgresql://`` or ``mysql://`` URL, or in an SQLite file.
 
     Args:
-        where: a URL, or the path of the file. The database of a URL has to be there.
+        where: a URL or a file path. The database named in a URL must already exist.
         schema: statements that create tables, each with ``IF NOT EXISTS``.
     """
     kind, separator, _ = str(where).partition("://")
@@ -52,5 +52,5 @@ def database_at(where: str | Path, schema: Sequence[str] = ()) -> Database:
 
         return ServerDatabase(lambda: MariadbSession(str(where)), schema)
     raise ValueError(
-        f"{kind}:// is no database that is known here: postgresql://, mysql://, or the path of a file"
+        f"{kind}:// is not a supported database; use postgresql://, mysql://, or the path of a file"
     )

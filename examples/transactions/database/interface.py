@@ -1,6 +1,6 @@
-"""What all databases have in common: functions that run in a local transaction.
+"""The interface shared by all databases: functions that run in a local transaction.
 
-Statements have `?` where a value goes, and keep to the SQL that all databases know. Texts are never a part of them.
+Statements use portable SQL with `?` placeholders. Always pass strings as parameters, never as literals.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ class Tables(Protocol):
         ...
 
     def rows(self, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        """What a query finds."""
+        """Run a query and return its rows."""
         ...
 
     def add(self, table: str, **columns: Value) -> bool:
-        """Insert a row, unless there is one with this primary key. Returns whether there was none."""
+        """Insert a row unless its primary key already exists. Return whether it was inserted."""
         ...
 
 
@@ -32,56 +32,56 @@ class Held(Protocol):
     """A local transaction that stays open, with all its locks, until it is committed or rolled back."""
 
     async def run(self, work: Callable[[Tables], T]) -> T:
-        """Call a blocking function in it."""
+        """Call a blocking function in this transaction."""
         ...
 
     async def commit(self) -> None:
-        """Keep what it has changed."""
+        """Commit the transaction."""
 
     async def rollback(self) -> None:
-        """Undo what it has changed."""
+        """Roll back the transaction."""
 
 
 class Database(Protocol):
-    """A database, for code on the event loop."""
+    """An async interface to a database."""
 
     async def transact(self, work: Callable[[Tables], T]) -> T:
-        """Call a blocking function in a transaction: committed when it returns, rolled back when it raises.
+        """Call a blocking function in a transaction. Commit if it returns, and roll back if it raises.
 
-        Transactions have the effect that they would have one after the other. For that the function may be called
-        again, after its changes were undone. It runs to its end even if the caller is cancelled.
+        Transactions are serializable, so the function may be rolled back and called again. It runs to completion even
+        if the caller is cancelled.
         """
         ...
 
     async def hold(self) -> Held:
-        """Begin a transaction that outlasts the call being served. The caller has to end it."""
+        """Begin a transaction that outlives the current call. The caller must commit it or roll it back."""
         ...
 
     async def close(self) -> None:
-        """Wait for what is running, and close all connections."""
+        """Wait for running transactions, then close all connections."""
 
 
 class Xid(NamedTuple):
-    """What X/Open calls a branch of a global transaction. Each has 64 characters of ASCII at most."""
+    """An X/Open transaction branch ID. Each field has at most 64 ASCII characters."""
 
     gid: str
     branch: str
 
 
 class ResourceManager(Protocol):
-    """What X/Open's model wants of a database: transactions that survive its crash, and end when they are told to."""
+    """An X/Open resource manager: a database whose prepared transactions survive a crash until they are finished."""
 
     async def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
         """Call a blocking function in a transaction, and keep its changes and locks until `finish`.
 
-        Where the function raises, nothing is kept. It may be called again, after its changes were undone.
+        If the function raises, its changes are discarded. It may be rolled back and called again.
         """
         ...
 
     async def finish(self, xid: Xid, *, commit: bool) -> bool:
-        """Commit a prepared transaction, or roll it back. Returns False if there is none, as after the first time."""
+        """Commit or roll back a prepared transaction. Return False if it does not exist or has already finished."""
         ...
 
     async def prepared(self) -> set[Xid]:
-        """Those that wait for their end, perhaps with some of other databases on the same server."""
+        """Return the prepared transactions. This may include those of other databases on the same server."""
         ...

@@ -1,4 +1,4 @@
-"""MariaDB, by PyMySQL."""
+"""MariaDB support, using PyMySQL."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from examples.transactions.database.server import (
 T = TypeVar("T")
 
 COLLATION = "utf8mb4_nopad_bin"
-"""By others 'ada' is the same key as 'Ada', or as 'ada '."""
+"""Other collations treat 'ada', 'Ada' and 'ada ' as the same key."""
 SETTINGS = {
     "tx_isolation": "'SERIALIZABLE'",
     "innodb_lock_wait_timeout": f"{LOCK_TIMEOUT_S:.0f}",
@@ -41,11 +41,11 @@ _CONFLICTS = {ER.LOCK_DEADLOCK, ER.CHECKREAD}
 _KILLED = 1927
 _GONE = {0, CR.CR_SERVER_GONE_ERROR, CR.CR_SERVER_LOST, ER.SERVER_SHUTDOWN, _KILLED}
 _BUSY = {CR.CR_CONN_HOST_ERROR, ER.CON_COUNT_ERROR}
-"""Why an attempt to connect may fail, and the next one not."""
+"""Connection errors that are worth retrying."""
 
 
 def _number(text: str) -> int | float:
-    """Sums are whole numbers where what they add up is."""
+    """Convert a DECIMAL so that sums of integers remain integers."""
     return float(text) if "." in text else int(text)
 
 
@@ -67,12 +67,12 @@ def _dial(path: str, host: str, port: int) -> socket.socket:
 
 
 class _Connection(pymysql.Connection):
-    """Encrypts where the server can. Without `ca` in the URL nothing is verified, as PyMySQL has it by default."""
+    """A connection that uses TLS if available. As in PyMySQL, the certificate is only verified if `ca` is set."""
 
     def _create_ssl_ctx(self, sslp: Any) -> ssl.SSLContext:
         if sslp:
             return cast(ssl.SSLContext, super()._create_ssl_ctx(sslp))  # pyright: ignore[reportAttributeAccessIssue]
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # one with the system's authorities takes 40 ms
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system CAs would take 40 ms
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
         return context
@@ -83,7 +83,7 @@ class MariadbSession:
 
     Args:
         url: ``mysql://user:password@host:3306/database``, or ``mysql://user@/database?socket=/run/mysqld/mysqld.sock``.
-            ``?ca=FILE`` names the authority for the server's certificate, which is verified then.
+            Add ``?ca=FILE`` to verify the server's certificate against that CA.
     """
 
     dialect = "mariadb"
@@ -119,14 +119,14 @@ class MariadbSession:
         )
         try:
             link = _dial(path, host, port)
-            self._link = link.dup()  # the same connection once more, for `abort`
+            self._link = link.dup()  # a second handle to the socket, for `abort`
             self._connection.connect(link)
         except (OSError, pymysql.Error) as error:
             self.close()
             message = f"{self.server} cannot be reached: {error}"
             if isinstance(error, OSError) or error.args[0] in _GONE | _BUSY:
                 raise Gone(message) from error
-            message += "; correct the URL, or create what is missing"
+            message += "; correct the URL, or create the database or user"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message) from error
 
     @property
@@ -136,7 +136,7 @@ class MariadbSession:
     def create(self, schema: Sequence[str]) -> None:
         for statement in schema:
             if re.match(r"\s*CREATE TABLE", statement):
-                statement = re.sub(r"\bTEXT\b", "LONGTEXT", statement)  # the shorter one ends at 64 KiB
+                statement = re.sub(r"\bTEXT\b", "LONGTEXT", statement)  # TEXT is limited to 64 KiB
                 statement += f" ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE {COLLATION}"
             self._ask(statement)
 
@@ -165,7 +165,7 @@ class MariadbSession:
             try:
                 self._ask(f"XA ROLLBACK {_name(xid)}")
             except (pymysql.Error, Again):
-                self.close()  # which has the same effect, a moment later
+                self.close()  # closing also rolls back, after a short delay
         if self._is_in_transaction:
             self._is_in_transaction = False
             with contextlib.suppress(pymysql.Error, Again):
@@ -182,7 +182,7 @@ class MariadbSession:
         except Gone as error:
             raise CommitUnknown(self.server, "XA PREPARE") from error
         self._xid = None
-        self.close()  # before that no other connection can end it
+        self.close()  # no other connection can finish the transaction while this one is open
         return result
 
     def finish(self, xid: Xid, *, commit: bool) -> bool:
@@ -190,20 +190,22 @@ class MariadbSession:
             self._ask(f"XA {'COMMIT' if commit else 'ROLLBACK'} {_name(xid)}")
         except pymysql.Error as error:
             if error.args[0] == ER.XA_RBROLLBACK and not commit:
-                return True  # which the server says of a branch that has changed nothing
+                return True  # the server returns this error for a branch that made no changes
             if error.args[0] != ER.XAER_NOTA:
                 raise
             if xid not in self.prepared():
                 return False
             raise Again(
-                f"{self.server} has {xid.gid} prepared, on a connection that is still open: that one can end it, or "
-                "end the connection by KILL (SHOW PROCESSLIST has its number)"
+                f"{self.server} has {xid.gid} prepared, on a connection that is still open: finish it there, or "
+                "close the connection with KILL (SHOW PROCESSLIST shows its ID)"
             ) from error
         return True
 
     def prepared(self) -> set[Xid]:
         found = set()
-        for format, length, _, data in self._ask("XA RECOVER").fetchall():  # which has both parts in one
+        for format, length, _, data in self._ask(
+            "XA RECOVER"
+        ).fetchall():  # `data` contains both parts of the Xid
             if format == FORMAT:
                 both = data.decode() if isinstance(data, bytes) else data
                 found.add(Xid(both[:length], both[length:]))
@@ -239,7 +241,7 @@ class MariadbSession:
         return True
 
     def _ask(self, statement: str, values: Sequence[Value] = ()) -> Any:
-        if self._broken:  # the caller has not heard that the transaction is undone
+        if self._broken:  # the caller is unaware that the transaction was rolled back
             raise self._broken
         self.waiting_since = time.monotonic()
         try:
@@ -252,10 +254,10 @@ class MariadbSession:
                 raise LockTimeout(self.server) from error
             if code in _CONFLICTS:
                 self._broken = Again(
-                    f"{self.server} has too many transactions that want the same rows: {error}"
+                    f"{self.server} has too many transactions competing for the same rows: {error}"
                 )
             elif code in _GONE:
-                self._broken = Gone(f"{self.server} went away, or did not answer in time: {error}")
+                self._broken = Gone(f"{self.server} disconnected or did not respond in time: {error}")
             else:
                 raise
             raise self._broken from error

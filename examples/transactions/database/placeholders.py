@@ -1,4 +1,4 @@
-"""Statements with `?` for values, as drivers want them that have `%s`."""
+"""Convert `?` placeholders for drivers that use `%s`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _TOKENS = re.compile(
 
 @functools.lru_cache(maxsize=1000)
 def with_percents(statement: str, *, escapes_backslashes: bool = False) -> str:
-    """The same statement with `%s` for each `?` that stands for a value, and not in a text, a name or a comment.
+    """Replace each `?` placeholder with `%s`, except inside strings, quoted names and comments.
 
     Args:
-        statement: in standard SQL, in whose texts a backslash is a character like others.
-        escapes_backslashes: for a database where it is not.
+        statement: standard SQL, in which a backslash in a string is an ordinary character.
+        escapes_backslashes: whether the database treats backslashes as escape characters.
     """
 
     def replaced(token: re.Match[str]) -> str:

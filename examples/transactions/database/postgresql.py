@@ -1,4 +1,4 @@
-"""PostgreSQL, by psycopg 3."""
+"""PostgreSQL support, using psycopg 3."""
 
 from __future__ import annotations
 
@@ -36,17 +36,22 @@ SETTINGS = {
     "keepalives_count": 3,
     "application_name": "rpcfw transactions",
 }
-"""Of connections whose URL says nothing else."""
-_MISTAKES = ("does not exist", "authentication failed", "no pg_hba.conf entry", "no password supplied")
-"""In what the server says of an attempt to connect that will fail the next time too."""
+"""Default connection settings. The URL can override them."""
+_PERMANENT_ERRORS = (
+    "does not exist",
+    "authentication failed",
+    "no pg_hba.conf entry",
+    "no password supplied",
+)
+"""Fragments of connection errors that retrying will not fix."""
 
 
 class PostgresqlSession:
     """A connection to PostgreSQL. See `Session`.
 
     Args:
-        url: as psql takes it: ``postgresql://user:password@host:5432/database``, or ``postgresql:///database?host=/run``
-            for a folder with a socket.
+        url: a URL as accepted by psql: ``postgresql://user:password@host:5432/database``, or
+            ``postgresql:///database?host=/run`` for a Unix socket directory.
     """
 
     dialect = "postgresql"
@@ -62,8 +67,8 @@ class PostgresqlSession:
             self._connection = psycopg.connect(**settings, autocommit=True)
         except psycopg.OperationalError as error:
             message = f"{self.server} cannot be reached: {_line(error)}"
-            if any(mistake in message for mistake in _MISTAKES):
-                message += "; correct the URL, or create what is missing"
+            if any(text in message for text in _PERMANENT_ERRORS):
+                message += "; correct the URL, or create the database or user"
                 raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message) from error
             raise Gone(message) from error
         self._connection.adapters.register_loader("numeric", _Number)
@@ -79,7 +84,7 @@ class PostgresqlSession:
 
     def create(self, schema: Sequence[str]) -> None:
         self._ask("BEGIN")
-        self._ask("SELECT pg_advisory_xact_lock(7266)")  # others may create the same at this moment
+        self._ask("SELECT pg_advisory_xact_lock(7266)")  # other processes may be creating the same tables
         for statement in schema:
             self._ask(statement)
         self._ask("COMMIT")
@@ -97,11 +102,11 @@ class PostgresqlSession:
             raise
 
     def _end(self, statement: str) -> None:
-        """Run a statement that ends a transaction. After an error PostgreSQL takes each for a ROLLBACK, and says so."""
+        """Run a statement that ends a transaction. After an earlier error, PostgreSQL runs it as a ROLLBACK."""
         if self._ask(statement).statusmessage == "ROLLBACK":
             raise RuntimeError(
-                f"{self.server} has undone the transaction, as one of its statements had failed: let such errors out "
-                "of the function that is called in it"
+                f"{self.server} rolled back the transaction because one of its statements failed: "
+                "do not catch such errors inside the transaction function"
             )
 
     def rollback(self) -> None:
@@ -118,8 +123,8 @@ class PostgresqlSession:
             raise CommitUnknown(self.server, "PREPARE TRANSACTION") from error
         except psycopg.errors.ObjectNotInPrerequisiteState as error:
             message = (
-                f"{self.server} prepares no transactions: set max_prepared_transactions in postgresql.conf to the "
-                "number of connections that the server allows, and restart it"
+                f"{self.server} has prepared transactions disabled: set max_prepared_transactions in postgresql.conf "
+                "to the number of connections that the server allows, and restart it"
             )
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message) from error
         except psycopg.errors.OutOfMemory as error:
@@ -133,7 +138,7 @@ class PostgresqlSession:
         except psycopg.errors.UndefinedObject:
             return False
         except psycopg.errors.ObjectNotInPrerequisiteState as error:
-            raise Again(f"{self.server}: {_line(error)}") from error  # another connection is about to end it
+            raise Again(f"{self.server}: {_line(error)}") from error  # another connection is finishing it
         return True
 
     def prepared(self) -> set[Xid]:
@@ -173,18 +178,20 @@ class PostgresqlSession:
             raise LockTimeout(self.server) from error
         except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected) as error:
             raise Again(
-                f"{self.server} has too many transactions that want the same rows: {error}"
+                f"{self.server} has too many transactions competing for the same rows: {error}"
             ) from error
         except psycopg.Error as error:
             if self._connection.closed:
-                raise Gone(f"{self.server} went away, or did not answer in time: {_line(error)}") from error
+                raise Gone(
+                    f"{self.server} disconnected or did not respond in time: {_line(error)}"
+                ) from error
             raise
         finally:
             self.waiting_since = None
 
 
 def _name(xid: Xid) -> str:
-    """As the driver for Java has it, in letters and digits that need no quoting."""
+    """Encode an Xid in the JDBC driver's format, which needs no quoting."""
     return str(psycopg.Xid.from_parts(FORMAT, xid.gid, xid.branch))
 
 
@@ -193,7 +200,7 @@ def _line(error: psycopg.Error) -> str:
 
 
 class _Number(Loader):
-    """Sums are whole numbers where what they add up is."""
+    """Loads NUMERIC values so that sums of integers remain integers."""
 
     def load(self, data: psycopg.abc.Buffer) -> int | float:
         text = bytes(data).decode()

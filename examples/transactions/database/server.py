@@ -1,7 +1,7 @@
-"""Databases on servers: several connections, each with one transaction at a time, whose work is done in threads.
+"""A connection pool for database servers. Each connection runs one transaction at a time, in a thread.
 
-What differs between the servers is in their sessions. A transaction that had no effect is done again for some seconds:
-others were in its way, or the server was restarted. Where nobody can know whether it had one, that is said.
+Server-specific code is in the `Session` implementations. A transaction that had no effect, because of a conflict or a
+server restart, is retried for a few seconds. If its outcome cannot be known, `CommitUnknown` is raised.
 """
 
 from __future__ import annotations
@@ -21,50 +21,50 @@ from examples.transactions.database.interface import Held, Tables, Xid
 T = TypeVar("T")
 
 CONNECTIONS = 8
-"""How many transactions are open at the same time."""
+"""Maximum number of concurrent transactions."""
 TIMEOUT_S = 5.0
-"""How long to wait for an answer, and for a server that is away."""
+"""How long to wait for a response, or for an unavailable server."""
 LOCK_TIMEOUT_S = 2.0
 """How long a statement waits for a lock."""
 FORMAT = 7266
-"""Tells transactions that are prepared here from those of other programs."""
+"""The Xid format ID, which distinguishes these prepared transactions from those of other programs."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.002, 0.25
-"""Between attempts."""
+"""The range of delays between retries."""
 
 
 class Again(Exception):
-    """The transaction has had no effect. It may have one the next time."""
+    """The transaction had no effect and can be retried."""
 
 
 class Gone(Again):
-    """The connection is lost, and with it what was not committed."""
+    """The connection was lost, along with any uncommitted changes."""
 
 
 class LockTimeout(rpcfw.RpcError):
-    """Another transaction has kept a lock for too long. This one has had no effect."""
+    """Timed out waiting for another transaction's lock. This transaction had no effect."""
 
     def __init__(self, server: str) -> None:
-        message = f"{server}: another transaction has had a lock for {LOCK_TIMEOUT_S:g} s; try again later"
+        message = f"{server}: another transaction has held a lock for {LOCK_TIMEOUT_S:g} s; try again later"
         super().__init__(rpcfw.Code.DEADLINE_EXCEEDED, message)
 
 
 class CommitUnknown(rpcfw.RpcError):
-    """The server went away during a COMMIT or PREPARE, and may have done it."""
+    """The connection was lost during a COMMIT or PREPARE, which may have succeeded."""
 
     def __init__(self, server: str, statement: str = "COMMIT") -> None:
         message = (
-            f"{server} went away during {statement}, and may have done it: look before you do the same again"
+            f"{server} disconnected during {statement}, which may have succeeded: check before you retry"
         )
         super().__init__(rpcfw.Code.UNAVAILABLE, message)
 
 
 class Session(Tables, Protocol):
-    """A connection to a server. Its methods block, and raise `Again` where a transaction is best begun anew.
+    """A connection to a database server. Its methods block, and raise `Again` if the transaction should be retried.
 
     Attributes:
-        dialect: of its SQL.
-        server: its name for messages.
-        waiting_since: when it began to wait for the server's answer, by `time.monotonic`; None when it does not wait.
+        dialect: the SQL dialect.
+        server: a description of the server for error messages.
+        waiting_since: the `time.monotonic` time at which the current request started, or None if there is none.
     """
 
     dialect: str
@@ -73,23 +73,23 @@ class Session(Tables, Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether it can have further transactions."""
+        """Whether the connection is still usable."""
         ...
 
     def create(self, schema: Sequence[str]) -> None:
         """Create the tables that are missing."""
 
     def begin(self, *, is_serializable: bool) -> None:
-        """Begin a transaction: isolated from all others, or one that sees what they commit meanwhile."""
+        """Begin a transaction with serializable or read committed isolation."""
 
     def commit(self) -> None:
-        """Commit it. Raises CommitUnknown if there was no answer."""
+        """Commit the transaction. Raises CommitUnknown if the server does not respond."""
 
     def rollback(self) -> None:
-        """Undo what is open, if anything is. Raises nothing."""
+        """Roll back the open transaction, if any. Never raises."""
 
     def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
-        """See `ResourceManager`. Raises CommitUnknown if there was no answer in the end."""
+        """See `ResourceManager`. Raises CommitUnknown if the server does not respond to the final statement."""
         ...
 
     def finish(self, xid: Xid, *, commit: bool) -> bool:
@@ -101,41 +101,41 @@ class Session(Tables, Protocol):
         ...
 
     def abort(self) -> None:
-        """End the connection while another thread waits for its answer."""
+        """Shut down the connection to interrupt a thread that is waiting for a response."""
 
     def close(self) -> None:
         """Close the connection."""
 
 
 class _Watch:
-    """Ends the session that a thread uses, when its server does not answer in time."""
+    """A watchdog that aborts a thread's session if the server does not respond in time."""
 
     def __init__(self, timeout_s: float) -> None:
         self.session: Session | None = None
         self._timeout_s = timeout_s
-        self._timer = asyncio.get_running_loop().call_later(timeout_s, self._look)
+        self._timer = asyncio.get_running_loop().call_later(timeout_s, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         since = self.session.waiting_since if self.session else None
         left_s = self._timeout_s if since is None else since + self._timeout_s - time.monotonic()
         if left_s > 0:
-            self._timer = asyncio.get_running_loop().call_later(left_s, self._look)
+            self._timer = asyncio.get_running_loop().call_later(left_s, self._check)
         elif self.session:
             self.session.abort()
 
     def end(self) -> None:
-        """Look no more."""
+        """Stop the watchdog."""
         self._timer.cancel()
 
 
 class ServerDatabase:
-    """A database on a server.
+    """A `Database` backed by a pool of connections to a server.
 
     Args:
-        connect: opens a session.
+        connect: a function that opens a session.
         schema: statements that create tables, each with ``IF NOT EXISTS``.
-        connections: how many transactions may be open at the same time, those included that are held.
-        timeout_s: how long to wait for an answer, and for a server that is away.
+        connections: maximum number of concurrent transactions, including held ones.
+        timeout_s: how long to wait for a response, or for an unavailable server.
     """
 
     def __init__(
@@ -168,12 +168,12 @@ class ServerDatabase:
         return await self.insist(whole)
 
     async def hold(self) -> Held:
-        """See `Database.hold`. The transaction sees what others commit meanwhile."""
+        """See `Database.hold`. The transaction uses read committed isolation."""
         await self._permits.acquire()
         return _ServerHeld(self)
 
     async def prepare(self, xid: Xid, work: Callable[[Tables], T]) -> T:
-        """See `ResourceManager`. The function sees what others commit meanwhile."""
+        """See `ResourceManager`. The transaction uses read committed isolation."""
         return await self.insist(lambda session: session.prepare(xid, work))
 
     async def finish(self, xid: Xid, *, commit: bool) -> bool:
@@ -190,11 +190,11 @@ class ServerDatabase:
             await self._permits.acquire()
         await asyncio.get_running_loop().run_in_executor(self._threads, self._close_idle)
         self._threads.shutdown(wait=False)
-        for _ in range(self._connections):  # who comes now is told by the threads
+        for _ in range(self._connections):  # later callers get an error from the closed executor
             self._permits.release()
 
     async def insist(self, function: Callable[[Session], T]) -> T:
-        """Call a function with a session; again if it raises `Again`, for as long as the timeout."""
+        """Call a function with a session, retrying on `Again` until the timeout."""
 
         def borrow(watch: _Watch) -> T:
             session = self.take()
@@ -214,7 +214,7 @@ class ServerDatabase:
         return await self.persist(attempt)
 
     async def persist(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Make attempts until one does not raise `Again`, for as long as the timeout."""
+        """Call `attempt`, retrying on `Again` until the timeout."""
         now = asyncio.get_running_loop().time
         until, pause_s = now() + self._timeout_s, FIRST_PAUSE_S
         while True:
@@ -227,11 +227,11 @@ class ServerDatabase:
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     def start(self, function: Callable[[_Watch], T], *, ends: bool = False) -> asyncio.Future[T]:
-        """Call a function in a thread. It goes on if the caller is cancelled.
+        """Call a function in a thread. It continues even if the caller is cancelled.
 
         Args:
-            function: says which session it uses, so that it is not left waiting for the server.
-            ends: what has a permit, which others get afterwards.
+            function: the function to call. It must register its session with the watchdog that it receives.
+            ends: whether to release the caller's permit afterwards.
         """
         watch = _Watch(self._timeout_s)
 
@@ -240,16 +240,16 @@ class ServerDatabase:
             if ends:
                 self._permits.release()
             if not running.cancelled():
-                running.exception()  # the caller may have left
+                running.exception()  # mark the exception as retrieved in case the caller was cancelled
 
         running = asyncio.get_running_loop().run_in_executor(self._threads, function, watch)
         running.add_done_callback(end)
         return asyncio.shield(running)
 
-    # in a thread
+    # The following methods run in a thread.
 
     def take(self) -> Session:
-        """A session without a transaction, for a caller with a permit."""
+        """Return an idle or new session. The caller must hold a permit."""
         with contextlib.suppress(IndexError):
             return self._idle.pop()
         session = self._connect()
@@ -264,7 +264,7 @@ class ServerDatabase:
         return session
 
     def give_back(self, session: Session) -> None:
-        """Undo what is open in a session, and keep that for others."""
+        """Roll back any open transaction and return the session to the pool."""
         session.rollback()
         if session.is_open:
             self._idle.append(session)
@@ -278,7 +278,7 @@ class ServerDatabase:
 
 
 class _ServerHeld:
-    """A transaction that is held. It begins with the first function that is called in it."""
+    """A held transaction. It begins with the first call to `run`."""
 
     def __init__(self, database: ServerDatabase) -> None:
         self._database = database
@@ -332,9 +332,9 @@ class _ServerHeld:
 
 
 def _once(function: Callable[[Session], T], session: Session) -> T:
-    """Call a function in the middle of a transaction, which cannot be begun anew."""
+    """Call a function in an open transaction, which cannot be retried."""
     try:
         return function(session)
     except Again as error:
-        message = f"{error}; what this transaction had changed is undone"
+        message = f"{error}; the transaction was rolled back"
         raise rpcfw.RpcError(rpcfw.Code.ABORTED, message) from error

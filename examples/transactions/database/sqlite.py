@@ -1,4 +1,4 @@
-"""SQLite: a file, with one connection in a thread."""
+"""SQLite support, using one connection in a dedicated thread."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from examples.transactions.database.interface import Held, Tables, Value
 
 T = TypeVar("T")
 Connect = Callable[[str | Path], sqlite3.Connection]
-"""Opens a file of SQLite, on a connection that begins no transactions by itself."""
+"""A function that opens an SQLite file in autocommit mode."""
 SETTINGS = ("journal_mode = WAL", "synchronous = FULL")
-"""Of SQLite. With ``synchronous = NORMAL`` the last commits may be lost with the power."""
+"""SQLite pragmas. With ``synchronous = NORMAL``, a power failure could lose the latest commits."""
 
 
 class SqliteDatabase:
-    """A file of SQLite that keeps what was committed even if the machine loses its power.
+    """An SQLite database whose commits survive a power failure.
 
-    It has one connection, as SQLite has one writer at a time. So a transaction that is held keeps all others waiting.
+    It uses one connection, because SQLite allows only one writer. A held transaction therefore blocks all others.
 
     Args:
-        path: of the file.
+        path: the path of the database file.
         schema: statements that create tables, each with ``IF NOT EXISTS``.
-        connect: opens the path where it is on no disk of this machine, but on a simulated one.
+        connect: a custom function to open the file, for example on a simulated disk.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class SqliteDatabase:
         try:
             connection = await self.call(self._begin, unlocks=False)
         except BaseException:
-            self._start(self._undo, unlocks=True)  # after the one above
+            self._start(self._undo, unlocks=True)  # runs after `_begin` in the same thread
             raise
         return _SqliteHeld(self, connection)
 
@@ -64,7 +64,7 @@ class SqliteDatabase:
         self._thread.shutdown(wait=False)
 
     async def call(self, function: Callable[[], T], *, unlocks: bool = True) -> T:
-        """Call a function in the thread, for the owner of the lock, which is free when the function has ended."""
+        """Call a function in the thread. The caller must hold the lock, which is released afterwards if `unlocks`."""
         return await asyncio.shield(self._start(function, unlocks=unlocks))
 
     def _start(self, function: Callable[[], T], *, unlocks: bool) -> asyncio.Future[T]:
@@ -72,13 +72,13 @@ class SqliteDatabase:
             if unlocks:
                 self._lock.release()
             if not call.cancelled():
-                call.exception()  # the caller may have left
+                call.exception()  # mark the exception as retrieved in case the caller was cancelled
 
         call = asyncio.get_running_loop().run_in_executor(self._thread, function)
         call.add_done_callback(end)
         return call
 
-    # in the thread
+    # The following methods run in the thread.
 
     def _transact(self, work: Callable[[Tables], T]) -> T:
         connection = self._begin()
@@ -92,7 +92,7 @@ class SqliteDatabase:
     def _begin(self) -> sqlite3.Connection:
         if self._connection is None:
             self._connection = self._connect()
-        self._connection.execute("BEGIN IMMEDIATE")  # a lock taken later may fail in the middle
+        self._connection.execute("BEGIN IMMEDIATE")  # acquiring the lock later could fail mid-transaction
         return self._connection
 
     def _undo(self) -> None:

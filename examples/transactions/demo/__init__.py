@@ -1,1 +1,1 @@
-"""The shop's servers as real processes that are watched and killed, in each scheme, and what each scheme costs."""
+"""A demo that runs the shop's servers as real processes, kills them, and measures the cost of each scheme."""

@@ -1,8 +1,8 @@
-"""The shop in each scheme of transactions: servers killed, a reply lost, and what each scheme costs.
+"""Run the shop in each transaction scheme, inject crashes and a lost reply, and compare the costs.
 
     python -m examples.transactions.demo [--scheme tcc] [--json]
 
-At the end the money and the products of all schemes together have to be all there.
+At the end, the demo checks that no money or stock was lost or created.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from examples.transactions.shop.servers import SCHEMES, SHOPS, TABLES
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Findings:
-    """What came of it.
+    """The results of the demo.
 
     Attributes:
         played: the scenes of each scheme.
-        figures: what each costs.
-        wrong: what does not add up.
+        figures: the measurements of each scheme.
+        wrong: the inconsistencies found by the audit.
     """
 
     played: dict[str, Scenes] = dataclasses.field(default_factory=dict)
@@ -49,7 +49,7 @@ class Findings:
 async def play(
     schemes: Sequence[str], seconds: float, console: Console, database: str = "", coordinators: int = 1
 ) -> Findings:
-    """Play all scenes, and measure. See `ShopProcesses` for its databases and coordinators."""
+    """Run all scenes and measurements. See `ShopProcesses` for `database` and `coordinators`."""
     found = Findings()
     with tempfile.TemporaryDirectory(prefix="rpcfw-transactions-") as folder:
         console.print("starting the shop's four servers ...")
@@ -78,7 +78,7 @@ async def play(
 
 
 def _as_data(found: Findings, where: str) -> dict[str, Any]:
-    """All that was found, for programs."""
+    """Convert the results to JSON-compatible data."""
     schemes = {
         name: {
             "scenes": {
@@ -93,45 +93,47 @@ def _as_data(found: Findings, where: str) -> dict[str, Any]:
 
 
 def _where(database: str, coordinators: int) -> str:
-    """On what it was measured."""
+    """Describe the machine and configuration used for the measurements."""
     machine = f"{os.cpu_count()} processors, {platform.system()}, Python {platform.python_version()}"
     return f"{machine}; {database.partition(':')[0] or 'SQLite'}, {coordinators} coordinator{'s' * (coordinators > 1)}"
 
 
 def main() -> int:
-    """Play it; 0 when all adds up."""
+    """Run the demo. Return 0 if the audit finds no inconsistency."""
     parser = argparse.ArgumentParser(prog="python -m examples.transactions.demo", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument(
-        "--scheme", action="append", choices=SHOPS, help="may be given again; default: all of them"
+        "--scheme", action="append", choices=SHOPS, help="scheme to run; can be repeated (default: all)"
     )
+    parser.add_argument("--json", action="store_true", help="print only the results, as JSON")
+    parser.add_argument("--bench", action="store_true", help="print only the comparison, as Markdown")
     parser.add_argument(
-        "--json", action="store_true", help="print all that was found as JSON, and nothing else"
-    )
-    parser.add_argument("--bench", action="store_true", help="print the comparison alone, as Markdown")
-    parser.add_argument(
-        "--seconds", type=float, default=1.0, help="for each measurement (default: %(default)s)"
+        "--seconds", type=float, default=1.0, help="duration of each measurement (default: %(default)s)"
     )
     parser.add_argument(
         "--database",
         default="",
         metavar="URL",
-        help="of databases on a server, such as postgresql://me@localhost/{}: there have to be databases of the names "
-        f"{', '.join(TABLES)} (default: files of SQLite)",
+        help="URL template for a database server, such as postgresql://me@localhost/{}; these databases must exist: "
+        f"{', '.join(TABLES)} (default: SQLite files)",
     )
     parser.add_argument(
-        "--coordinators", type=int, choices=(1, 3, 5), default=1, help="several keep their log by Raft"
+        "--coordinators",
+        type=int,
+        choices=(1, 3, 5),
+        default=1,
+        help="number of coordinators; more than one uses Raft",
     )
     options = parser.parse_args()
     known = SHOPS if options.coordinators == 1 else [scheme.scheme for scheme in SCHEMES]
     schemes = options.scheme or [*known]
     if not {*schemes} <= {*known}:
-        parser.error(f"--coordinators {options.coordinators}: only for {', '.join(known)}")
+        parser.error(f"--coordinators {options.coordinators}: supported only for {', '.join(known)}")
     if options.seconds <= 0:
-        parser.error(f"--seconds {options.seconds:g}: a measurement takes longer than that")
+        parser.error(f"--seconds {options.seconds:g}: must be greater than 0")
     if options.database and "{}" not in options.database:
         parser.error(
-            f"--database {options.database}: write {{}} where each server has the name of its database"
+            f"--database {options.database}: the URL must contain {{}} as a placeholder for the database name"
         )
     where = _where(options.database, options.coordinators)
     console = Console(highlight=False)
@@ -147,7 +149,7 @@ def main() -> int:
         print(json.dumps(_as_data(found, where), indent=2))
     else:
         if options.bench:
-            console.width = 200  # lines of a table in Markdown are not broken
+            console.width = 200  # avoid wrapping the rows of the Markdown table
             console.print(f"{where}; {options.seconds:g} s for each figure")
         console.print()
         console.print(comparison(found.figures, is_markdown=options.bench))

@@ -1,4 +1,4 @@
-"""What a scheme costs, counted in the records of its orders and in the code that its users write."""
+"""Compute the cost of a scheme from its recorded orders and from the amount of application code it needs."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from examples.transactions.shop.servers import SHOPS
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Figures:
-    """One scheme.
+    """The measurements for one scheme.
 
     Attributes:
-        calls: between the servers, for one order.
-        overhead: those of them that are neither the shop's own nor tell a branch what to do, for each branch.
-        syncs: writes that had to reach a disk, for one order; None if it was not measured.
-        seen: intermediate states that others can see, for an order that is bought; None if it was not measured.
-        seen_failed: the same for one that fails at its second step.
-        locked_ms: how long nobody else can have the products of an order; 0 where they always can, None if unknown.
-        blocked_s: the same while the coordinator is away.
-        lines: of code that the shop has for this scheme.
-        apart: customers who have nothing to do with each other.
-        together: customers who want the same product, from the same account.
+        calls: number of calls between servers per order.
+        overhead: framework calls per branch, excluding the instructions sent to the branch.
+        syncs: disk syncs per order, or None if not measured.
+        seen: intermediate states visible to others during a successful order, or None if not measured.
+        seen_failed: intermediate states visible during an order that fails at its second step.
+        locked_ms: how long an order locks its products. 0 if it takes no locks, None if unknown.
+        blocked_s: how long the products stay locked while the coordinator is down.
+        lines: lines of code in the shop for this scheme.
+        apart: performance without contention.
+        together: performance when all customers use the same product and account.
     """
 
     calls: int
@@ -44,7 +44,7 @@ class Figures:
 
 
 def figures(scenes: Scenes, scheme: str, apart: Pace, together: Pace) -> Figures:
-    """What was counted and measured of a scheme."""
+    """Collect the measurements for a scheme."""
     bought, failed = scenes.scenes["success"].events, scenes.scenes["no money"].events
     calls = _calls(bought)
     is_seen = any(event.kind == "change" for event in bought)
@@ -67,11 +67,11 @@ def _calls(events: Sequence[RecordedEvent]) -> list[RecordedEvent]:
 
 
 def overhead(events: Sequence[RecordedEvent]) -> float:
-    """Calls of the framework for each branch, besides those that tell it what to do: to enlist it, to lock rows."""
+    """Return the number of calls to the coordinator per branch, such as those that enlist it or lock rows."""
     calls = _calls(events)
     branches = sum(call.what == "enlist" for call in calls)
     for_branches = [call for call in calls if call.is_framework and call.to == "coordinator"]
-    return (len(for_branches) - 2) / branches if branches else 0.0  # it is begun and decided once
+    return (len(for_branches) - 2) / branches if branches else 0.0  # exclude `begin` and `decide`
 
 
 def _between(events: Sequence[RecordedEvent]) -> int:
@@ -79,13 +79,13 @@ def _between(events: Sequence[RecordedEvent]) -> int:
 
 
 def _held_s(events: Sequence[RecordedEvent]) -> float:
-    """From the first call of the stock to its last reply."""
+    """Return the time from the first call to the stock service until its last reply."""
     times = [event.at for event in events if event.to == "stock"]
     return max(times) - min(times)
 
 
 def user_lines(shop: ModuleType) -> int:
-    """Lines of code in a shop, and in other shops that it takes something from. Without imports and documentation."""
+    """Count the lines of code in a shop module and the shop modules it uses, excluding imports and documentation."""
     shops = {each.__name__: each for each in SHOPS.values()}
     taken = {getattr(value, "__module__", "") for value in vars(shop).values()} | {shop.__name__}
     return sum(_lines(inspect.getsource(module)) for name, module in shops.items() if name in taken)

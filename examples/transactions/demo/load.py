@@ -1,4 +1,4 @@
-"""Customers who buy as fast as they are served, and how fast that is."""
+"""A load generator that measures the throughput and latency of orders."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ WARM_UP_S = 0.2
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pace:
-    """How it went.
+    """The results of a load test.
 
     Attributes:
-        per_s: orders that were bought in a second.
-        p50_ms: half of them took less; None where there are not two.
-        p99_ms: of a hundred one took longer.
-        failed: orders that were not bought.
-        processor_ms: what an order costs all servers and its customer.
+        per_s: successful orders per second.
+        p50_ms: median latency, or None if fewer than two orders succeeded.
+        p99_ms: 99th percentile latency.
+        failed: number of failed orders.
+        processor_ms: CPU time per order, summed over all servers and the customer.
     """
 
     per_s: float
@@ -39,7 +39,7 @@ class Pace:
 
 
 async def measure(running: ShopProcesses, scheme: str, seconds: float, *, is_contended: bool) -> Pace:
-    """Let customers buy for some time: all from the same account and the same product, or each their own."""
+    """Place orders for `seconds`. If `is_contended`, all customers use the same account and product."""
     loop = asyncio.get_running_loop()
     took: list[float] = []
     failed = 0

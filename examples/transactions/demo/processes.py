@@ -1,4 +1,4 @@
-"""The shop's four servers as processes, and what their databases have."""
+"""Run the shop's four servers as processes and inspect their databases."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from examples.transactions.shop.servers import PARTICIPANTS, connect_to
 
 UNDECIDED = "SELECT number FROM orders WHERE is_confirmed = 0"
 _FRAME = struct.Struct(">II8s8x")
-"""How each page begins in SQLite's write-ahead log: its number, the database's size if it ends a commit, the salt."""
+"""The header of an SQLite WAL frame: page number, database size (only in commit frames) and salt."""
 
 
 class ShopProcesses:
-    """Use it as ``async with shop.running()``.
+    """The shop's server processes. Use it as ``async with shop.running()``.
 
     Args:
-        folder: for logs, and for databases that are files.
-        database: the URL of databases on a server, with `{}` where each has its name; empty for files.
-        coordinators: how many there are. Several keep their log by Raft, and know nothing of messages.
-        is_recorded: the servers write down what they do, and can be told where to end.
+        folder: the directory for logs and SQLite files.
+        database: a database URL with `{}` in place of the database name, or empty to use SQLite.
+        coordinators: number of coordinators. Multiple coordinators use Raft and provide no message broker.
+        is_recorded: whether the servers record their events and can be told to crash.
 
     Attributes:
-        urls: of the servers, by name.
-        told: what customers know of their orders.
-        coordinator, broker: unrecorded stubs.
-        recorder: for customers, where the servers have theirs.
+        urls: the server URLs by name.
+        told: the order results that customers have received.
+        coordinator, broker: stubs whose calls are not recorded.
+        recorder: the recorder for customer calls. Only set if `is_recorded` is true.
     """
 
     coordinator: Coordinator
@@ -73,7 +73,7 @@ class ShopProcesses:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """All servers run. No process is left on leaving, however that comes about."""
+        """Start all servers, and kill them on exit."""
         async with contextlib.AsyncExitStack() as stack:
             if self._record is not None:
                 self.recorder = ProcessRecorder(
@@ -92,7 +92,7 @@ class ShopProcesses:
             yield
 
     async def start(self, name: str) -> None:
-        """Start a server, for the first time or after its end."""
+        """Start or restart a server."""
         command = ["-m", "examples.transactions.demo.server", name, self._places[name]]
         command += [f"{other}={url}" for other, url in self.urls.items()]
         if self._record is not None:
@@ -105,27 +105,27 @@ class ShopProcesses:
         await self.servers[name].launch(command, "ready")
 
     async def die_at(self, who: str, kind: Kind, what: str, nth: int = 1) -> None:
-        """Have a recorded server killed at an event that is to come; of several coordinators the one that leads."""
+        """Make a recorded server crash at a future event. With several coordinators, the leader crashes."""
         for name in self._named(who):
             if self.servers[name].state == "up":
                 async with rpcfw.connect(f"tcp://127.0.0.1:{self._control_ports[name]}") as client:
                     await client.stub(CrashControl).die_at(kind, what, nth)
 
     async def ended(self, who: str) -> str:
-        """Wait until it has ended. Returns the name of its process."""
+        """Wait for a server to exit, and return the name of its process."""
         waiting = {asyncio.create_task(self.servers[name].ended(), name=name) for name in self._named(who)}
         done, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         for other in others:
             other.cancel()
         if others:
-            await self.die_at(who, "point", "", 0)  # the next one goes on
+            await self.die_at(who, "point", "", 0)  # disarm the remaining coordinators
         return done.pop().get_name()
 
     def _named(self, who: str) -> list[str]:
         return [name for name in self.servers if name.partition("-")[0] == who]
 
     def events(self) -> list[RecordedEvent]:
-        """What was recorded since the last call of this."""
+        """Return the events recorded since the previous call."""
         assert self._record is not None
         with self._record.open("rb") as file:
             file.seek(self._read_bytes)
@@ -135,7 +135,7 @@ class ShopProcesses:
         return sorted(found, key=lambda event: event.at)
 
     async def settled(self, besides: str = "") -> None:
-        """Wait until nothing is left to do, but perhaps for this transaction."""
+        """Wait until all work has finished, ignoring the transaction `besides`."""
         while True:
             unfinished = {status.gid for status in await self.coordinator.unfinished()} - {besides}
             undelivered = self.broker is not None and await self.broker.undelivered()
@@ -144,22 +144,22 @@ class ShopProcesses:
             await asyncio.sleep(0.01)
 
     async def read(self, name: str, query: str) -> list[tuple[Any, ...]]:
-        """What a query finds in the database of a server."""
-        if self._is_file:  # which a transaction would lock
+        """Run a query on a server's database."""
+        if self._is_file:  # a transaction would lock the whole file
             with contextlib.closing(sqlite3.connect(self._places[name])) as database:
                 return database.execute(query).fetchall()
-        held = await self._databases[name].hold()  # it takes no locks for what it reads
+        held = await self._databases[name].hold()  # reads in a held transaction take no locks
         try:
             return await held.run(lambda tables: tables.rows(query))
         finally:
             await held.rollback()
 
     async def write(self, name: str, statement: str, *values: str) -> None:
-        """Change something in the database of a server, which does not know of it."""
+        """Modify a server's database directly, bypassing the server."""
         await self._databases[name].transact(lambda tables: tables.run(statement, *values))
 
     async def wrong(self) -> list[str]:
-        """What does not add up when all is over: money, products, and what customers were told."""
+        """Wait for all work to finish, then return any inconsistencies in money, stock and order results."""
         async with (
             connect_to(self.urls["coordinator"]) as coordinator,
             connect_to(self.urls["orders"]) as orders,
@@ -179,7 +179,7 @@ class ShopProcesses:
         return {number for (number,) in await self.read("orders", "SELECT number FROM orders")}
 
     def processor_s(self) -> float:
-        """Processor time of all servers until now."""
+        """Return the total CPU time used by all servers."""
         ticks = 0
         for server in self.servers.values():
             fields = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()
@@ -187,7 +187,7 @@ class ShopProcesses:
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def syncs(self) -> int | None:
-        """How often files of SQLite were synced until now: once for each commit. None for other databases."""
+        """Return the number of SQLite syncs so far, one per commit. Return None for other databases."""
         if not self._is_file or self.broker is None:
             return None
         return sum(map(_commits_of, self._places.values()))
@@ -198,7 +198,7 @@ def _commits_of(place: str) -> int:
 
 
 def commits(log: bytes) -> int:
-    """Commits in a write-ahead log. After a checkpoint it begins anew, over what is left of the old one."""
+    """Count the commits in a write-ahead log, ignoring stale frames from before the last checkpoint."""
     page_bytes, salt = int.from_bytes(log[8:12], "big"), log[16:24]
     places = range(32, len(log), _FRAME.size + page_bytes)
     frames = (_FRAME.unpack_from(log, place) for place in places)

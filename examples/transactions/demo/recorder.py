@@ -1,6 +1,6 @@
-"""What a server does, as lines in a file that survives its end: calls that it makes, crash points, what others can see.
+"""Record a server's calls, crash points and visible changes in a file that survives a crash.
 
-It sees calls as an observer of the server's clients, and stands where a simulated host would for `crash_point`.
+The recorder observes the server's clients, and takes the place of a simulated host for `crash_point`.
 """
 
 from __future__ import annotations
@@ -28,26 +28,25 @@ LOOKS = {
     "accounts": "SELECT owner, available, frozen FROM accounts",
     "orders": "SELECT number, is_confirmed, 0 FROM orders",
 }
-"""What others can see in the database of each server."""
+"""The query that returns the externally visible state of each server's database."""
 _ACT = rpcfw.spec_of(Branches).methods["act"].path
 _RANDOM = re.compile(r"[0-9a-f]{8,16}")
 _LONGEST = 120
 
 
 class RecordedEvent(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One thing that happened.
+    """A recorded event.
 
     Attributes:
-        at: seconds of a clock that all processes share.
-        who: the server, or the customer.
-        kind: of event: a call begins, or its reply is there; a crash point; others can see a change; the process was
-            killed, or serves again.
-        what: the call's method, or what it tells; the name of the crash point.
-        to: who is called.
-        text: what is changed, or how a call failed.
-        call: tells the reply of which call this is.
-        gid: the transaction, where it is known.
-        is_framework: the call is none of the shop's own.
+        at: the time in seconds, on a clock shared by all processes.
+        who: the name of the server or customer.
+        kind: a call, a reply, a crash point, a visible change, a kill or a restart.
+        what: the method or action of a call, or the name of a crash point.
+        to: the server that is called.
+        text: a description of the change, or the error of a failed call.
+        call: an ID that links a reply to its call.
+        gid: the transaction ID, if known.
+        is_framework: whether the call belongs to the transaction framework rather than the shop.
     """
 
     at: float
@@ -62,11 +61,11 @@ class RecordedEvent(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ProcessRecorder:
-    """Writes down what one process does, and ends it where that was asked for.
+    """Records the events of one process and kills it at a chosen event.
 
     Args:
-        who: the process is.
-        file: opened unbuffered and for appending, so that each line is one write, which no other process divides.
+        who: the name of the process.
+        file: an unbuffered file in append mode, so that lines from different processes do not interleave.
     """
 
     def __init__(self, who: str, file: IO[bytes]) -> None:
@@ -77,17 +76,17 @@ class ProcessRecorder:
         self._doom = "", "", 0
 
     def die_at(self, kind: Kind, what: str, nth: int = 1) -> None:
-        """End this process as a loss of power does, at the next event of this kind, or a later one."""
+        """Kill this process with SIGKILL at the `nth` matching event from now."""
         self._doom = kind, what, nth
 
     def note(self, kind: Kind, what: str = "", **more: Any) -> None:
-        """Write an event down."""
+        """Record an event."""
         doomed_kind, doomed_what, left = self._doom
         is_killed = False
         if (kind, what) == (doomed_kind, doomed_what):
             self._doom = kind, what, left - 1
             is_killed = left == 1
-        if kind != "call" or not is_killed:  # that is not sent any more
+        if kind != "call" or not is_killed:  # a call that triggers the kill is never sent
             self._write(RecordedEvent(time.monotonic(), self._who, kind, what, **more))
         if is_killed:
             self._write(RecordedEvent(time.monotonic(), self._who, "killed", what))
@@ -96,22 +95,22 @@ class ProcessRecorder:
     def _write(self, event: RecordedEvent) -> None:
         self._file.write(msgspec.json.encode(event) + b"\n")
 
-    # what `crash_point` asks of a host
+    # The host interface used by `crash_point`.
 
     def reach(self, point: str) -> None:
-        """The code is at a crash point."""
+        """Record that a crash point was reached."""
         self.note("point", point, gid=_gid())
 
     def raised(self, error: BaseException) -> None:
-        """A handler has failed, which its caller is told."""
+        """Ignore a handler error, which is already reported to the caller."""
 
-    # what it sees
+    # Observation of calls and changes.
 
     def connect(self, names: Mapping[str, str]) -> Callable[..., rpcfw.Client]:
-        """`rpcfw.connect`, for clients whose calls are written down. What coordinators say to each other is not.
+        """Return a version of `rpcfw.connect` whose clients record their calls, except those between coordinators.
 
         Args:
-            names: of the servers, by their URLs, those of several coordinators with commas in between.
+            names: server names by URL. The URLs of multiple coordinators are separated by commas.
         """
         known = {url: name for several, name in names.items() for url in several.split(",")}
 
@@ -124,7 +123,7 @@ class ProcessRecorder:
         return connect
 
     def call(self, call: rpcfw.Call, to: str) -> str:
-        """A call is about to be sent. Returns a name for it."""
+        """Record a call that is about to be sent, and return its ID."""
         name = next(self._calls)
         what, text = _described(call)
         is_framework = call.method.service.startswith("transactions.")
@@ -132,7 +131,7 @@ class ProcessRecorder:
         return name
 
     def saw(self, rows: list[tuple[Any, ...]]) -> None:
-        """Others can see these rows from now on."""
+        """Record the changes in the externally visible rows."""
         now = {str(name): tuple(numbers) for name, *numbers in rows}
         before, self._seen = self._seen, now
         changes = [
@@ -170,12 +169,12 @@ class _Calls(rpcfw.Observer):
         kind = "" if isinstance(error, rpcfw.RpcError) else f"{type(error).__name__}: "
         what, _, _ = f"{kind}{error}".replace(self._url, self._to).partition(
             "; "
-        )  # which is what to do about it
+        )  # drop the advice that follows the semicolon
         return _cut(what)
 
 
 def _described(call: rpcfw.Call) -> tuple[str, str]:
-    """What a call is about, and with which arguments, without the names that only programs need."""
+    """Return a call's name and a summary of its arguments, without generated IDs."""
     if call.method.path == _ACT:
         said = dict(zip((each.name for each in call.method.parameters), call.arguments, strict=False))
         return said["action"], said["method"]
@@ -198,7 +197,7 @@ def _cut(text: str) -> str:
 
 
 def _gid() -> str:
-    """The transaction that the running code is about, where a call tells."""
+    """Return the gid of the current call, or "" if there is none."""
     try:
         return _gid_of(rpcfw.current_call())
     except LookupError:
@@ -211,7 +210,7 @@ def _gid_of(call: rpcfw.Call) -> str:
 
 
 class SeenDatabase:
-    """A database whose recorder is told what others can see after each local transaction."""
+    """A database wrapper that reports the visible rows to a recorder after each local transaction."""
 
     def __init__(self, database: Database, recorder: ProcessRecorder, look: str) -> None:
         self._database = database

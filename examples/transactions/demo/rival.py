@@ -1,4 +1,4 @@
-"""Another transaction that wants what an order has, to see whether it has to wait for it."""
+"""A competing transaction that measures how long an order blocks access to a product."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ LIMIT_S = 120.0
 
 
 class Rival:
-    """Takes a product out of the stock, as a branch of its own transaction.
+    """Takes a product out of stock in a separate transaction.
 
-    In a shop without a coordinator it is any local transaction that changes the product.
+    If the shop has no coordinator, it updates the product in a plain local transaction instead.
 
     Attributes:
-        gid: of its transaction.
+        gid: the ID of the competing transaction.
     """
 
     def __init__(self, shop: ShopProcesses, scheme: str, stock: rpcfw.Client, sku: str) -> None:
@@ -38,7 +38,7 @@ class Rival:
             self._take = functools.partial(getattr(stub, method.attribute), sku, 1)
 
     async def begin(self) -> None:
-        """Have the coordinator know of it, while that is there."""
+        """Register the transaction while the coordinator is still running."""
         if self._method is not None:
             marker = self._method.marker(Scheme)
             assert marker is not None
@@ -46,7 +46,7 @@ class Rival:
             await self._shop.coordinator.enlist(self.gid, "rival", self._method.path, marker.note)
 
     async def take(self) -> float:
-        """Take the product, however often that has to be tried. Returns how long it took."""
+        """Take the product, retrying until that succeeds. Return the elapsed time."""
         now = asyncio.get_running_loop().time
         began = now()
         while True:

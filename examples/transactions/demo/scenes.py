@@ -1,6 +1,6 @@
-"""What happens to orders in one scheme: some go well, and some lose a server, or a reply, where that is worst.
+"""The scenes for one scheme: normal orders, and orders that lose a server or a reply at the worst moment.
 
-The places are not written here. They come from the record of an order that went well.
+The crash points are derived from the recording of a successful order.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from examples.transactions.shop.customers import order
 from examples.transactions.shop.servers import SHOPS, connect_to
 
 OUTAGE_S = 6.0
-"""How long the coordinator is away, if that holds up others. Then it takes some time to start."""
+"""How long the coordinator stays down if that blocks other transactions. Its restart takes additional time."""
 BLOCKED_S = 1.0
-"""A transaction that waits longer than this for a dead coordinator waits for a lock."""
+"""A wait longer than this while the coordinator is down indicates a lock."""
 PATIENCE_S = 3.0
-"""When a customer whose reply is lost gives up. It is the order's deadline too, which a busy machine has to meet."""
+"""The customer's timeout when a reply is lost. It is also the order's deadline, so it must allow for a busy machine."""
 LIMIT_S = 60.0
-"""A scene that takes longer hangs."""
+"""A scene that takes longer than this is considered hung."""
 ORDERS = 3
-"""Placed one after the other, to see what one costs."""
+"""Number of sequential orders used to measure the cost of one order."""
 Order = tuple[str, str, int]
 ORDER: Order = ("ada", "tea", 2)
 SCENES = ("success", "sold out", "no money", "participant killed", "coordinator killed", "reply lost")
-"""In this order: the later ones need the records of the first ones."""
+"""The order matters, because later scenes use the recordings of earlier ones."""
 SOLD_OUT: Order = ("ada", "cake", 1)
 NO_MONEY: Order = ("eve", "tea", 2)
 
 
 @dataclasses.dataclass(slots=True)
 class Scene:
-    """What came of one order.
+    """The result of one order.
 
     Attributes:
-        told: to the customer, and what was known later if that was nothing.
+        told: the result reported to the customer, followed by the final outcome if it was unknown at first.
         told_s: how long the customer waited.
-        over_s: when all servers had done their part.
-        events: what the servers did.
+        over_s: how long it took for all servers to finish.
+        events: the recorded events.
     """
 
     told: str
@@ -57,11 +57,11 @@ class Scene:
 
 
 class Scenes:
-    """The scenes of one scheme, by their names. Made by `playing`.
+    """The scenes of one scheme, by name. Created by `playing`.
 
     Attributes:
-        syncs: writes of one order that had to reach a disk; None where nobody tells.
-        blocked_s: how long nobody else could have the products of an order while the coordinator was away.
+        syncs: disk syncs per order, or None if they cannot be counted.
+        blocked_s: how long an order's products stayed locked while the coordinator was down.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Scenes:
 
     @property
     def has_locks(self) -> bool | None:
-        """Whether others have to wait for an order; None where a dead coordinator is replaced too soon to tell."""
+        """Whether an order blocks other transactions, or None if coordinator failover is too fast to measure it."""
         return None if self._shop.broker is None else self.blocked_s > BLOCKED_S
 
     async def play(self, name: str) -> Scene:
@@ -97,7 +97,7 @@ class Scenes:
         except TimeoutError:
             left = await self._shop.coordinator.unfinished()
             raise ServerFailed(
-                f"{self._scheme}, {name}: not over after {LIMIT_S:g} s; unfinished: {left}"
+                f"{self._scheme}, {name}: not finished after {LIMIT_S:g} s; unfinished: {left}"
             ) from None
         return scene
 
@@ -108,13 +108,13 @@ class Scenes:
         then: Callable[[], Awaitable[None]] | None = None,
         besides: str = "",
     ) -> Scene:
-        """Place an order, and wait until all is over.
+        """Place an order and wait until all servers have finished.
 
         Args:
-            wanted: who orders, what and how much.
-            timeout_s: after which the customer gives up.
-            then: does what goes wrong meanwhile.
-            besides: another transaction, which need not be over.
+            wanted: the customer, product and quantity.
+            timeout_s: the customer's timeout.
+            then: a function that injects a failure while the order is in progress.
+            besides: the gid of another transaction that does not have to finish.
         """
         now = asyncio.get_running_loop().time
         stub = rpcfw.with_options(self._orders.stub(SHOPS[self._scheme].Orders), timeout_s=timeout_s)
@@ -135,7 +135,7 @@ class Scenes:
             told += ", then bought" if len(self._shop.told.bought) > bought else ", then aborted"
         await self._shop.settled(besides)
         over_s = now() - began
-        await asyncio.sleep(0.02)  # the last replies are written down
+        await asyncio.sleep(0.02)  # let the last replies be recorded
         return Scene(told, told_s, over_s, self._shop.events())
 
     async def _buy(self) -> Scene:
@@ -147,16 +147,16 @@ class Scenes:
             costs.append(None if before is None or after is None else after - before)
         self.syncs = sorted(costs, key=lambda cost: cost or 0)[
             ORDERS // 2
-        ]  # one may have come with a checkpoint
+        ]  # use the median, because one order may include a checkpoint
         said = [event.text for event in scenes[-1].events if (event.who, event.kind) == ("customer", "reply")]
         if scenes[-1].told != "bought":
             raise ServerFailed(
-                f"{self._scheme}: an order was {scenes[-1].told}, and nothing had happened: {said}"
+                f"{self._scheme}: an order returned {scenes[-1].told!r} although no failure was injected: {said}"
             )
         return scenes[-1]
 
     async def _lose_participant(self) -> Scene:
-        """The stock has done its last part, and can tell nobody."""
+        """Kill the stock service after its last action, before it can reply."""
         points = self._whats("success", "stock", "point")
         await self._shop.die_at("stock", "point", points[-1], Counter(points)[points[-1]])
 
@@ -166,9 +166,9 @@ class Scenes:
         return await self._place(ORDER, then=start_again)
 
     async def _lose_coordinator(self) -> Scene:
-        """The coordinator has decided, and is about to tell the first server of it."""
+        """Kill the coordinator after it decides, before it notifies the first participant."""
         wanted, said = ORDER, self._whats("success", "coordinator", "call")
-        if not said:  # it has something to say only where an order fails
+        if not said:  # in this scheme the coordinator only sends messages if an order fails
             wanted, said = NO_MONEY, self._whats("no money", "coordinator", "call")
         rival = Rival(self._shop, self._scheme, self._stock, ORDER[1])
         await rival.begin()
@@ -196,7 +196,7 @@ class Scenes:
 
 @contextlib.asynccontextmanager
 async def playing(shop: ShopProcesses, scheme: str) -> AsyncIterator[Scenes]:
-    """The scenes of a scheme, in a shop that runs and is recorded."""
+    """Yield the scenes of a scheme. The shop must be running with recording enabled."""
     async with contextlib.AsyncExitStack() as stack:
         relay = await stack.enter_async_context(Relay(int(shop.urls["orders"].rpartition(":")[2])))
         urls = {"orders": f"tcp://127.0.0.1:{relay.port}", "coordinator": shop.urls["coordinator"]}

@@ -1,4 +1,4 @@
-"""What the demo shows: a live table of the scenes on a terminal, lines elsewhere, and the comparison. Layout only."""
+"""The demo's output: a live table of scenes on a terminal, plain lines otherwise, and the final comparison."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from examples.transactions.demo.load import CUSTOMERS
 from examples.transactions.demo.scenes import OUTAGE_S, Scene
 
 _COLUMNS = {
-    "calls": "between the servers, for one order",
-    "syncs": "writes of one order that had to reach a disk",
-    "locks ms": "how long nobody else can have the products of an order",
-    "blocked s": f"the same while the coordinator is away, for {OUTAGE_S:g} s at most, and starts",
-    "seen": "states in between that others see, of an order that is bought/that is aborted",
-    "p50 ms": f"until a customer is told, with {CUSTOMERS} who have nothing in common",
-    "p99 ms": "the same, for the slowest of a hundred",
-    "apart /s": "orders of these customers",
-    "same /s": "the same where all want one product, and pay from one account",
-    "cpu ms": "what an order costs all servers and its customer",
-    "lines": "of code that the shop has for the scheme",
+    "calls": "calls between servers per order",
+    "syncs": "disk syncs per order",
+    "locks ms": "how long an order locks its products",
+    "blocked s": f"lock time while the coordinator is down (up to {OUTAGE_S:g} s) and restarts",
+    "seen": "intermediate states visible to others (successful order/aborted order)",
+    "p50 ms": f"median order latency with {CUSTOMERS} independent customers",
+    "p99 ms": "99th percentile order latency",
+    "apart /s": "orders per second with independent customers",
+    "same /s": "orders per second when all customers use one product and one account",
+    "cpu ms": "CPU time per order, for all servers and the customer",
+    "lines": "lines of application code for the scheme",
 }
-"""What the comparison has, and what that is."""
+"""The columns of the comparison and their descriptions."""
 
 
 class Screen:
-    """Use it as ``with screen.live(): ...``."""
+    """Displays the progress of the scenes. Use it as ``with screen.live(): ...``."""
 
     def __init__(self, console: Console, schemes: Sequence[str], scenes: Sequence[str]) -> None:
         self._console = console
@@ -41,7 +41,7 @@ class Screen:
 
     @contextlib.contextmanager
     def live(self) -> Iterator[None]:
-        """Show how far it is until leaving; the last picture stays."""
+        """Show live progress until the block exits. The last frame remains on screen."""
         if not self._console.is_terminal or self._console.is_dumb_terminal:
             yield
             return
@@ -49,15 +49,15 @@ class Screen:
             yield
 
     def begin(self, scheme: str, scene: str) -> None:
-        """A scene begins."""
+        """Mark a scene as running."""
         self._cells[scheme][scene] = Text("...", "yellow")
         self._redraw()
 
     def end(self, scheme: str, name: str, scene: Scene) -> None:
-        """It is over."""
+        """Show the result of a scene."""
         self._cells[scheme][name] = Text(f"{scene.told}\n{_duration(scene.over_s)}")
         if self._live is None:
-            waited = f"the customer is told after {_duration(scene.told_s)}, all is over after"
+            waited = f"reply after {_duration(scene.told_s)}, finished after"
             self._console.print(
                 f"{scheme:9} {name:19} {scene.told}; {waited} {_duration(scene.over_s)}", soft_wrap=True
             )
@@ -78,7 +78,7 @@ class Screen:
 
 
 def comparison(found: Mapping[str, Figures], *, is_markdown: bool = False) -> Group:
-    """What each scheme costs."""
+    """Build the table that compares the schemes."""
     style, between = (box.MARKDOWN, " ") if is_markdown else (box.SIMPLE_HEAD, "\n")
     table = Table(box=style, show_edge=is_markdown, padding=(0, int(is_markdown), 0, 0))
     table.add_column("scheme", no_wrap=True)
@@ -91,7 +91,7 @@ def comparison(found: Mapping[str, Figures], *, is_markdown: bool = False) -> Gr
 
 
 def cells(each: Figures) -> list[str]:
-    """A scheme's figures as the comparison shows them, without its name."""
+    """Format a scheme's measurements as table cells."""
     return [
         str(each.calls),
         "-" if each.syncs is None else str(each.syncs),

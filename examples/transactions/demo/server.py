@@ -1,8 +1,8 @@
-"""One server of the shop, as a process of the demo.
+"""Run one of the shop's servers as a process of the demo.
 
     python -m examples.transactions.demo.server stock DATABASE stock=tcp://... ... [--control tcp://... --record FILE]
 
-With these options it records what it does, and kills itself at an event that `CrashControl.die_at` names.
+With the last two options, the server records its events and kills itself at the one set by `CrashControl.die_at`.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from rpcfw.crash_points import HOST
 from rpcfw.storage import FileStorage
 
 PIECES, CENTS = 10**6, 10**8
-"""What there is of each product, and in each account."""
+"""The initial stock of each product and the initial balance of each account."""
 STRANGERS = 32
-"""Further products and customers, who have nothing to do with each other."""
+"""Number of additional products and customers, used for load without contention."""
 
 
 @rpcfw.service("demo.CrashControl")
 class CrashControl:
-    """Has a recorded server kill itself at an event."""
+    """A service that makes a recorded server kill itself at a chosen event."""
 
     def __init__(self, recorder: ProcessRecorder) -> None:
         self._recorder = recorder
 
     async def die_at(self, kind: Kind, what: str, nth: int) -> None:
-        """The process is killed at this event."""
+        """Kill the process at the `nth` matching event."""
         self._recorder.die_at(kind, what, nth)
 
 
 async def serve(options: argparse.Namespace) -> None:
-    """Serve until the demo ends, and with it this input."""
+    """Serve until stdin closes, which happens when the demo exits."""
     name, record = options.name, options.record
     urls = dict(server.split("=", 1) for server in options.urls)
     who, _, number = name.partition("-")
@@ -62,7 +62,8 @@ async def serve(options: argparse.Namespace) -> None:
             stack.push_async_callback(database.close)
             await database.transact(lambda tables: _add_strangers(name, tables))
             if recorder is not None and name in LOOKS and "://" not in options.database:
-                database = SeenDatabase(database, recorder, LOOKS[name])  # on a server, looking takes locks
+                # SQLite only: on a server, these queries would take locks.
+                database = SeenDatabase(database, recorder, LOOKS[name])
                 await database.transact(lambda _: None)
             await stack.enter_async_context(serving(name, urls, database, connect=connect))
         if recorder is not None:
@@ -83,10 +84,10 @@ def main() -> None:
     """Read the command line and serve."""
     parser = argparse.ArgumentParser(prog="python -m examples.transactions.demo.server")
     parser.add_argument("name")
-    parser.add_argument("database", help="as `open_database` takes it")
+    parser.add_argument("database", help="database URL or file path")
     parser.add_argument("urls", nargs="+", metavar="NAME=URL")
     parser.add_argument("--control", default="", help="where to serve CrashControl")
-    parser.add_argument("--record", type=Path, help="a file for the events")
+    parser.add_argument("--record", type=Path, help="file to record events in")
     options = parser.parse_args()
     try:
         uvloop.run(serve(options))

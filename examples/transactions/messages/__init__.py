@@ -1,5 +1,5 @@
-"""Reliable messages: they are delivered if, and only if, the local transaction that sends them is committed.
+"""Reliable messages, which are delivered if and only if the local transaction that sends them commits.
 
-`mailbox` is what each service has: it sends with a local transaction, by an outbox or by a half message, and receives
-each message once. `broker` keeps messages until they are delivered, and `contract` is what the two ask of each other.
+Each service has a `mailbox`. It sends messages through an outbox or as half messages, and processes each received
+message once. The `broker` stores messages until they are delivered, and `contract` defines the interfaces of both.
 """

@@ -1,4 +1,4 @@
-"""A small durable broker: it has messages on its disk, and repeats each until every subscriber has taken it."""
+"""A small durable broker. It stores messages on disk and retries each until every subscriber has accepted it."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ TABLES = (
     )""",
 )
 FIRST_CHECK_S, CHECK_S, MOST_CHECKS = 6.0, 30.0, 15
-"""When the sender of a half message is asked, how often, and how many times."""
+"""The delay before the first check of a half message, the interval between checks and the maximum number of checks."""
 Delivery = tuple[Envelope, str, bool]
-"""A message, the service that is to have it, and whether it is half a one, about which that service is asked."""
+"""A message, a service name and whether it is a half message. For a half message, the service is the sender."""
 _WAITING = """SELECT messages.id, topic, service, trouble, body, is_half
     FROM messages JOIN deliveries ON deliveries.id = messages.id"""
 
 
 class Broker(contract.Broker):
-    """Serve it, and enter it: ``async with broker: ...``.
+    """The message broker. Serve it and enter it: ``async with broker: ...``.
 
     Args:
-        database: with `TABLES`.
-        mailboxes: of the services, by their names.
-        subscribers: the names of those that want a topic.
+        database: a database that contains `TABLES`.
+        mailboxes: the mailbox stub of each service, by name.
+        subscribers: the names of the subscribed services, by topic.
     """
 
     def __init__(
@@ -52,14 +52,14 @@ class Broker(contract.Broker):
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        """Go on with all that is undelivered."""
+        """Resume all pending deliveries."""
         await self._change(lambda tables: _deliveries(tables, "trouble = ''"))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave the rest to the next start."""
+        """Stop. Pending deliveries resume on the next start."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -82,7 +82,7 @@ class Broker(contract.Broker):
         if sender not in self._mailboxes:
             known = ", ".join(self._mailboxes)
             raise rpcfw.RpcError(
-                rpcfw.Code.INVALID_ARGUMENT, f"sender={sender!r} is none that can be asked: {known}"
+                rpcfw.Code.INVALID_ARGUMENT, f"sender={sender!r} has no mailbox; known senders: {known}"
             )
 
         def keep(tables: Tables) -> list[Delivery]:
@@ -98,7 +98,7 @@ class Broker(contract.Broker):
 
         def settle(tables: Tables) -> list[Delivery]:
             if not tables.run("DELETE FROM deliveries WHERE id = ? AND is_half = 1", id):
-                return []  # it is settled
+                return []  # already settled
             [(topic, body)] = tables.rows("SELECT topic, body FROM messages WHERE id = ?", id)
             deliveries = self._address(tables, Envelope(id, topic, body)) if commit else []
             if not deliveries:
@@ -134,7 +134,7 @@ class Broker(contract.Broker):
         return [(message, service, False) for service in services]
 
     async def _change(self, work: Callable[[Tables], list[Delivery]]) -> None:
-        """Write something, and begin with the deliveries that follow, even if the caller has left."""
+        """Run a transaction and start the resulting deliveries, even if the caller is cancelled."""
 
         async def change() -> None:
             for message, service, is_half in await self._database.transact(work):
@@ -149,7 +149,7 @@ class Broker(contract.Broker):
         task.add_done_callback(self._tasks.discard)
         return task
 
-    # ------------------------------------------------------------------------------------------ what it says
+    # Outgoing calls.
 
     async def _deliver(self, message: Envelope, service: str) -> None:
         if service not in self._mailboxes:
@@ -184,7 +184,7 @@ class Broker(contract.Broker):
             try:
                 await self.settle(message.id, await self._mailboxes[sender].check(message.id))
             except Exception as error:
-                trouble = f"{sender} does not say whether it is sent: {error}"
+                trouble = f"{sender} did not confirm the half message: {error}"
             else:
                 return
             await asyncio.sleep(CHECK_S)

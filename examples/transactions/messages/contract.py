@@ -1,4 +1,4 @@
-"""The services of the broker and of the mailboxes."""
+"""The broker and mailbox services."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import rpcfw
 from examples.transactions.contract import Name
 
 MOST_AT_ONCE = 20
-"""Messages in one call."""
+"""Maximum number of messages per call."""
 LONGEST_BODY = 100_000
-"""In characters."""
+"""Maximum length of a message body in characters."""
 
 
 class Envelope(msgspec.Struct, frozen=True):
     """A message in transit.
 
     Attributes:
-        id: the same one however often it is sent.
-        topic: by which the broker finds the subscribers.
-        body: JSON.
+        id: the message ID. It stays the same when the message is resent.
+        topic: the topic that determines the subscribers.
+        body: the content as JSON.
     """
 
     id: Name
@@ -30,13 +30,13 @@ class Envelope(msgspec.Struct, frozen=True):
 
 
 class Undelivered(msgspec.Struct, frozen=True):
-    """A message that a service has yet to take; or a half message, of which its sender has yet to say what it is.
+    """A message that a service has not accepted yet, or a half message that its sender has not settled.
 
     Attributes:
-        id: of the message.
-        topic: of the message.
-        service: that has to take it, or that has sent half of it.
-        trouble: why the broker has stopped trying. `resume` has it try again, `abandon` gives the message up.
+        id: the message ID.
+        topic: the message's topic.
+        service: the recipient, or the sender of a half message.
+        trouble: why the broker stopped retrying. `resume` retries the message and `abandon` discards it.
     """
 
     id: str
@@ -47,7 +47,7 @@ class Undelivered(msgspec.Struct, frozen=True):
 
 @rpcfw.service("transactions.Broker")
 class Broker(Protocol):
-    """Keeps messages on its disk until all subscribers have them."""
+    """Stores messages on disk until all subscribers have received them."""
 
     @rpcfw.idempotent
     async def publish(
@@ -57,35 +57,35 @@ class Broker(Protocol):
 
     @rpcfw.idempotent
     async def prepare(self, message: Envelope, sender: Name) -> None:
-        """Keep a half message. It is delivered if its sender says so; a silent sender is asked."""
+        """Store a half message until its sender settles it. If the sender does not, the broker checks with it."""
 
     @rpcfw.idempotent
     async def settle(self, id: Name, commit: bool) -> None:
-        """Deliver a half message, or forget it."""
+        """Deliver or discard a half message."""
 
     @rpcfw.idempotent
     async def undelivered(self) -> list[Undelivered]:
-        """What is still here, 1,000 at most, with what is in trouble first."""
+        """List up to 1,000 undelivered messages, starting with the stuck ones."""
         ...
 
     @rpcfw.idempotent
     async def resume(self, id: Name) -> None:
-        """Try again where the broker has stopped trying."""
+        """Retry a stuck message."""
 
     @rpcfw.idempotent
     async def abandon(self, id: Name) -> None:
-        """Forget a message that is in trouble."""
+        """Discard a stuck message."""
 
 
 @rpcfw.service("transactions.Mailbox")
 class Mailbox(Protocol):
-    """What the broker calls at each service. For nobody else: keep outsiders from reaching it."""
+    """The service that the broker calls on each subscriber and sender. Do not expose it to other callers."""
 
     @rpcfw.method(idempotent=True, timeout_s=5.0)
     async def deliver(self, message: Envelope) -> None:
-        """Take a message. It has its effect once."""
+        """Process a message. Duplicates are ignored."""
 
     @rpcfw.method(idempotent=True, timeout_s=5.0)
     async def check(self, id: Name) -> bool:
-        """Whether the local transaction of a half message is committed. If it is not by now, it never will be."""
+        """Return whether a half message's local transaction has committed. If not, it can no longer commit."""
         ...

@@ -1,8 +1,8 @@
-"""A service's side of reliable messages: they are sent with a local transaction, and each has its effect once.
+"""A service's mailbox, which sends messages as part of a local transaction and processes each message once.
 
-There are two ways to send. `send` writes the message to an outbox within the transaction, and a task takes it from
-there to the broker. `transact_with` has the broker keep half a message before the transaction, and tells it after:
-no outbox, and a call more. The broker asks for those of which it hears no more, as RocketMQ does.
+There are two ways to send. `send` writes the message to an outbox table within the transaction, and a background task
+publishes it. `transact_with` stores a half message on the broker before the transaction and settles it afterwards. That
+needs no outbox but takes one more call. As in RocketMQ, the broker checks on unsettled messages.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ TABLES = (
     guard.TABLE,
     "CREATE TABLE IF NOT EXISTS outbox (id VARCHAR(100) PRIMARY KEY, topic VARCHAR(100) NOT NULL, body TEXT NOT NULL)",
 )
-"""What the database of a service needs."""
+"""The tables that a service's database must contain."""
 PAUSE_S = 0.5
-"""Between attempts to reach the broker."""
+"""Delay between attempts to reach the broker."""
 LOOK_S = 5.0
-"""How often the outbox is looked at where nothing was sent here: another worker may have died before it published."""
+"""Interval for polling the outbox, in case another worker crashed before publishing its messages."""
 
 
 def _envelope(message: msgspec.Struct) -> Envelope:
@@ -60,12 +60,12 @@ def send(tables: Tables, message: msgspec.Struct) -> None:
 
 
 class Mailbox(contract.Mailbox):
-    """Serve it beside the service, and enter it: ``async with mailbox: ...``.
+    """Sends and receives a service's messages. Serve it with the service and enter it: ``async with mailbox: ...``.
 
     Args:
-        name: of this service at the broker.
-        database: of this service, with `TABLES`.
-        broker: that everybody uses.
+        name: the name by which the broker knows this service.
+        database: the service's database. It must contain `TABLES`.
+        broker: a stub for the shared broker.
     """
 
     def __init__(self, name: str, database: Database, broker: Broker) -> None:
@@ -77,14 +77,14 @@ class Mailbox(contract.Mailbox):
         self._relaying: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        """Begin with what the outbox has from before."""
+        """Start publishing the outbox, including messages from earlier runs."""
         self._relaying = asyncio.create_task(self._relay())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave the rest in the outbox."""
+        """Stop publishing. Unsent messages stay in the outbox."""
         if self._relaying is not None:
             self._relaying.cancel()
             await asyncio.gather(self._relaying, return_exceptions=True)
@@ -95,26 +95,28 @@ class Mailbox(contract.Mailbox):
         handle: Callable[[Tables, M], None],
         then: Callable[[M], None] = lambda _: None,
     ) -> None:
-        """Have messages of a class handled: in a local transaction, which may send others.
+        """Register a handler for a message class. It runs in a local transaction and may send other messages.
 
         Args:
-            kind: of the messages.
-            handle: blocks, and runs in the transaction. What it raises is tried again.
-            then: is called after the commit, on the event loop; perhaps twice, or not if the process ends.
+            kind: the message class.
+            handle: a blocking function that runs in the transaction. If it raises, the delivery is retried.
+            then: a callback that runs on the event loop after the commit. It may run twice, or not at all after a
+                crash.
         """
         self._handlers[kind.__name__] = kind, handle, then
 
     async def transact(self, work: Callable[[Tables], T]) -> T:
-        """Call a function in a local transaction; what it gives to `send` is sent."""
+        """Call a function in a local transaction, then publish the messages that it passed to `send`."""
         try:
             return await self._database.transact(work)
         finally:
             self._has_sent.set()
 
     async def transact_with(self, message: msgspec.Struct, work: Callable[[Tables], T]) -> T:
-        """Call a function in a local transaction, and send a message if that is committed. Without the outbox.
+        """Call a function in a local transaction, and send a half message if it commits. The outbox is not used.
 
-        The function returns what JSON has. Raises RpcError if the broker cannot be reached: then nothing is done.
+        The function's result must be JSON-serializable. If the broker is unreachable, this raises RpcError without
+        calling the function.
         """
         envelope = _envelope(message)
         await self._broker.prepare(envelope, self._name)
@@ -126,7 +128,7 @@ class Mailbox(contract.Mailbox):
         try:
             result: T = await self._database.transact(guarded)
         except Closed:
-            message_ = "the broker has asked for the message before this was done: it took too long"
+            message_ = "the transaction took too long: the broker has already discarded its half message"
             raise rpcfw.RpcError(rpcfw.Code.ABORTED, message_) from None
         except Exception:
             await self._settle(envelope.id, await self.check(envelope.id))
@@ -136,7 +138,7 @@ class Mailbox(contract.Mailbox):
 
     async def _settle(self, id: str, commit: bool) -> None:
         crash_point("half a message is to be settled")
-        with contextlib.suppress(rpcfw.RpcError):  # the broker asks
+        with contextlib.suppress(rpcfw.RpcError):  # the broker will check later
             await self._broker.settle(id, commit)
 
     async def deliver(self, message: Envelope) -> None:
@@ -160,7 +162,7 @@ class Mailbox(contract.Mailbox):
         return done is not None
 
     async def _relay(self) -> None:
-        """Take messages from the outbox to the broker. After a crash some go there twice."""
+        """Publish the outbox to the broker. After a crash, some messages may be published twice."""
         while True:
             self._has_sent.clear()
             try:

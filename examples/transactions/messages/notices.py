@@ -1,7 +1,7 @@
-"""Best-effort notices: a few attempts to tell somebody, and a list from which they take what they have missed.
+"""Best-effort notifications: a few delivery attempts, and a list from which the receiver fetches missed notices.
 
-For receivers that may be away for long, such as a partner's server. The sender gives up after its schedule, or when it
-crashes; the receiver compares from time to time, and so gets each notice once.
+Use this for receivers that may be down for a long time, such as a partner's server. The sender stops trying at the end
+of its schedule or if it crashes. The receiver reconciles periodically, so it processes each notice once.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ RECEIVER_TABLES = (
     "CREATE TABLE IF NOT EXISTS notices_compared (name VARCHAR(20) PRIMARY KEY, number INTEGER NOT NULL)",
 )
 SCHEDULE_S = (0.0, 1.0, 5.0, 30.0, 180.0)
-"""Pauses before the attempts."""
+"""The delay before each delivery attempt."""
 MOST_AT_ONCE = 20
-"""Notices in one reply."""
+"""Maximum number of notices per reply."""
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """Something that has happened. The numbers have no gaps."""
+    """A notification. Notices are numbered consecutively."""
 
     number: Annotated[int, msgspec.Meta(ge=1)]
     text: Annotated[str, msgspec.Meta(max_length=LONGEST_BODY)]
@@ -43,30 +43,30 @@ class Notice(msgspec.Struct, frozen=True):
 
 @rpcfw.service("transactions.Notices")
 class Notices(Protocol):
-    """What a sender offers."""
+    """The sender's service for fetching missed notices."""
 
     @rpcfw.idempotent
     async def after(self, number: Annotated[int, msgspec.Meta(ge=0)]) -> list[Notice]:
-        """The next notices after this one, 20 at most."""
+        """Return up to 20 notices that follow the given number."""
         ...
 
 
 @rpcfw.service("transactions.Noticed")
 class Noticed(Protocol):
-    """What a receiver offers."""
+    """The receiver's service for accepting notices."""
 
     @rpcfw.method(idempotent=True, timeout_s=5.0)
     async def notify(self, notice: Notice) -> None:
-        """Take a notice. It has its effect once."""
+        """Process a notice. Duplicates are ignored."""
 
 
 class Sender(Notices):
-    """Serve it, and enter it: ``async with sender: ...``.
+    """Stores and sends notices. Serve it and enter it: ``async with sender: ...``.
 
     Args:
-        database: with `SENDER_TABLES`.
-        receiver: that is told.
-        schedule_s: the pause before each attempt.
+        database: a database that contains `SENDER_TABLES`.
+        receiver: a stub for the receiver.
+        schedule_s: the delay before each attempt.
     """
 
     def __init__(
@@ -78,19 +78,19 @@ class Sender(Notices):
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        """Nothing is left from before: the receiver takes it from the list."""
+        """Start. Earlier notices are not resent, because the receiver fetches them itself."""
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Give up."""
+        """Cancel all pending delivery attempts."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def transact(self, text: str, work: Callable[[Tables], T]) -> T:
-        """Call a function in a local transaction, and give notice of it. Nobody waits for the receiver."""
+        """Call a function in a local transaction, then send a notice in the background."""
 
         def write(tables: Tables) -> tuple[Notice, T]:
             [(last,)] = tables.rows("SELECT COALESCE(MAX(number), 0) FROM notices")
@@ -122,12 +122,12 @@ class Sender(Notices):
 
 
 class Receiver(Noticed):
-    """Serve it, and call `compare` from time to time.
+    """Processes notices. Serve it, and call `compare` periodically.
 
     Args:
-        database: with `RECEIVER_TABLES`.
-        notices: of the sender.
-        handle: is called with each notice, once, in a local transaction.
+        database: a database that contains `RECEIVER_TABLES`.
+        notices: a stub for the sender.
+        handle: called once per notice, in a local transaction.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Receiver(Noticed):
         await self._database.transact(lambda tables: self._take(tables, notice))
 
     async def compare(self) -> None:
-        """Take all notices that have not arrived. Raises RpcError if the sender cannot be reached."""
+        """Fetch and process all missed notices. Raises RpcError if the sender is unreachable."""
         number = await self._database.transact(_compared)
         while notices := await self._notices.after(number):
             number = notices[-1].number
@@ -163,7 +163,7 @@ class Receiver(Noticed):
 
 
 def _compared(tables: Tables) -> int:
-    """The last notice up to which all are taken."""
+    """Return the number up to which all notices have been processed."""
     rows = tables.rows("SELECT number FROM notices_compared")
     return int(rows[0][0]) if rows else 0
 

@@ -1,1 +1,1 @@
-"""A page with what the shop's servers said to each other in each scheme, made from recorded runs."""
+"""An HTML page that shows the recorded calls between the shop's servers in each scheme."""

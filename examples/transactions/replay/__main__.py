@@ -1,8 +1,8 @@
-"""Writes a page with the messages of each scheme of transactions, and the places where a server may be lost.
+"""Write an HTML page that shows the messages and crash points of each transaction scheme.
 
     python -m examples.transactions.replay OUT.html [--scheme tcc]
 
-The shop's servers run for it and are killed, as in `make demo-transactions`. The page needs no network.
+This runs and kills the shop's servers, as `make demo-transactions` does. The page works offline.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ TEMPLATE = Path(__file__).with_name("page.html")
 
 
 async def record(schemes: Sequence[str]) -> list[dict[str, Any]]:
-    """Play all scenes of these schemes."""
+    """Run and record all scenes of the given schemes."""
     stories = []
     with tempfile.TemporaryDirectory(prefix="rpcfw-transactions-") as folder:
         shop = ShopProcesses(Path(folder), is_recorded=True)
@@ -43,12 +43,12 @@ async def record(schemes: Sequence[str]) -> list[dict[str, Any]]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Write the page, and say where it is."""
+    """Write the page and print its path."""
     parser = argparse.ArgumentParser(prog="python -m examples.transactions.replay", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("out", type=Path, help="the page to write")
     parser.add_argument(
-        "--scheme", action="append", choices=SHOPS, help="may be given again; default: all of them"
+        "--scheme", action="append", choices=SHOPS, help="scheme to run; can be repeated (default: all)"
     )
     options = parser.parse_args(arguments)
     try:
@@ -57,7 +57,7 @@ def main(arguments: list[str] | None = None) -> int:
     except (OSError, ServerFailed) as error:
         print(error, file=sys.stderr)
         return 1
-    print(f"{options.out} is written")
+    print(f"wrote {options.out}")
     return 0
 
 

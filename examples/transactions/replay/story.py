@@ -1,4 +1,4 @@
-"""The record of a scene as the rows of a sequence diagram."""
+"""Convert the recording of a scene into the rows of a sequence diagram."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ LANES = ("customer", "orders", "coordinator", "stock", "accounts")
 
 
 class DiagramRow(msgspec.Struct, omit_defaults=True):
-    """One row.
+    """A row of the sequence diagram.
 
     Attributes:
-        at_ms: since the first one.
-        kind: of event. Of replies there are only those to the customer.
-        who: the lane where it begins.
-        to: and the one where it ends, for calls and replies.
-        what: it is, in a word or two.
-        text: the rest.
-        error: how a call failed.
-        times: how often it happened, one after the other.
-        down: servers that do not run.
-        is_framework: it is no call of the shop's own.
+        at_ms: time since the first row.
+        kind: the type of event. Only replies to the customer have their own row.
+        who: the source lane.
+        to: the target lane of a call or reply.
+        what: a short label.
+        text: additional details.
+        error: the error of a failed call.
+        times: number of consecutive repetitions.
+        down: the servers that are not running.
+        is_framework: whether the call belongs to the transaction framework rather than the shop.
     """
 
     at_ms: float
@@ -45,14 +45,14 @@ class DiagramRow(msgspec.Struct, omit_defaults=True):
     is_framework: bool = False
 
     def is_like(self, other: DiagramRow) -> bool:
-        """Whether the two differ in their time alone."""
+        """Return whether two rows differ only in their time and repetition count."""
         return msgspec.structs.replace(self, at_ms=other.at_ms, times=other.times) == other
 
 
 def rows(events: Iterable[RecordedEvent], told: str) -> list[DiagramRow]:
-    """What happened since the customer's call.
+    """Return the rows for the events from the customer's call onwards.
 
-    Crash points of a server that follow each other are one row, and so are calls that fail again and again.
+    Consecutive crash points on one server are merged into one row, as are repeated failures of the same call.
     """
     events = [*itertools.dropwhile(lambda event: event.who != "customer", events)]
     replies = {event.call: event for event in events if event.kind == "reply"}
@@ -68,7 +68,7 @@ def rows(events: Iterable[RecordedEvent], told: str) -> list[DiagramRow]:
             event.text,
         )
         match event.kind:
-            case "call" if event.who != "customer":  # whose reply has a row
+            case "call" if event.who != "customer":  # the customer's reply has its own row
                 reply = replies.get(event.call)
                 row.is_framework = event.is_framework
                 row.error = "no reply" if reply is None else reply.text
@@ -95,7 +95,7 @@ def rows(events: Iterable[RecordedEvent], told: str) -> list[DiagramRow]:
 
 
 def story(scheme: str, scenes: Mapping[str, Scene]) -> dict[str, Any]:
-    """All scenes of a scheme as plain data."""
+    """Return all scenes of a scheme as JSON-compatible data."""
     return {
         "scheme": scheme,
         "about": about(scheme),
@@ -114,7 +114,7 @@ def _scene(name: str, scene: Scene) -> dict[str, Any]:
 
 
 def about(scheme: str) -> str:
-    """What the code says of a scheme, in its first paragraph."""
+    """Return the first paragraph of the scheme's module docstring."""
     module = next((known.__module__ for known in SCHEMES if known.scheme == scheme), SHOPS[scheme].__name__)
     paragraph, _, _ = (inspect.getdoc(sys.modules[module]) or "").partition("\n\n")
     return " ".join(paragraph.split()).replace("`", "")

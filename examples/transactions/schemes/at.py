@@ -1,10 +1,10 @@
-"""AT, for automatic: methods run ordinary SQL that is committed at once, and an abort undoes it, row by row.
+"""AT (automatic transaction): methods run ordinary SQL and commit immediately. An abort restores the changed rows.
 
-Undo records are written in the same local transaction. Until the end the rows are locked at the coordinator, so no
-other transaction of this scheme changes them, which an undo would overwrite. Changes by other programs are noticed.
+Undo records are written in the same local transaction. The rows stay locked on the coordinator until the end, so an
+undo cannot overwrite the changes of another AT transaction. Changes by other programs are detected.
 
-After the mode AT of Seata (once Fescar, and GTS before), with one difference: no local transaction is open while a
-branch waits for locks. The work is done once to see which rows it needs, taken back, and done again with their locks.
+Based on the AT mode of Seata (formerly Fescar and GTS), except that no local transaction is open while a branch waits
+for locks. The work runs once to find its rows, is rolled back, and runs again with the locks held.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from examples.transactions.statements import Unsupported
 from rpcfw.crash_points import crash_point
 
 LOCK_TIMEOUT_S = 2.0
-"""After which a call fails whose rows another transaction has. This ends deadlocks."""
+"""How long a call waits for rows that another transaction has locked. This timeout also breaks deadlocks."""
 
 
 class _Unlocked(Exception):
-    """The work needs further locks."""
+    """The work needs additional locks."""
 
     def __init__(self, locks: set[str]) -> None:
         super().__init__(locks)
@@ -36,20 +36,20 @@ class _Unlocked(Exception):
 
 
 class At(Scheme, schema_name="at"):
-    """Marks a method whose changes are undone if the transaction is aborted.
+    """Marks a method whose changes are undone if the transaction aborts.
 
-    The function that it gives to `transact` is called more than once, and changes nothing but its tables.
+    The function that it passes to `transact` runs more than once, so it must have no side effects outside its tables.
     """
 
     scheme = "at"
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The initiator decides, or the timeout."""
+        """Commit or abort as the initiator requests, or abort on timeout."""
         return decide(state, event, commit="forget", abort="undo")
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Lock what the work changes, and commit it together with its undo record."""
+        """Lock the rows that the work changes, and commit it together with its undo record."""
         locked: set[str] = set()
 
         def attempt(tables: Tables) -> Any:
@@ -78,7 +78,7 @@ class At(Scheme, schema_name="at"):
             crash_point("rows are locked")
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """Let the changes stand, or undo them."""
+        """Keep the changes or undo them."""
         if action.name not in {"forget", "undo"}:
             raise Refused(f"{self.scheme} has no action {action.name!r}")
 
@@ -97,7 +97,7 @@ class At(Scheme, schema_name="at"):
 async def _lock(action: Action, resource: Resource, rows: set[str]) -> None:
     if resource.coordinator is None or not resource.name:
         raise RuntimeError(
-            f"{action.method.path} locks rows at the coordinator: make its database "
+            f"{action.method.path} locks rows on the coordinator: create its database with "
             "BranchDatabase(database, name, coordinator)"
         )
     names = sorted(f"{resource.name}.{row}" for row in rows)

@@ -1,10 +1,10 @@
-"""LCN: each call leaves its local transaction open, and the coordinator has all of them committed or rolled back.
+"""LCN: each call leaves its local transaction open until the coordinator commits or rolls back all of them.
 
-Nothing is done twice and nothing is compensated: the databases' own locks keep others away until the end. A local
-transaction is gone with its process, so by itself the scheme loses changes when a participant crashes after the
-commit was decided. With `locks` each call is answered only when a redo record of its changes is on disk.
+No work is repeated or compensated, because the databases' own locks isolate the changes. An open transaction does not
+survive a crash, so changes are lost if a participant crashes after the commit decision. With `locks`, each call returns
+only after a redo record of its changes is on disk.
 
-After TX-LCN ("lock, confirm, notify"), whose connections are proxies that leave a commit out until they are notified.
+Based on TX-LCN ("lock, confirm, notify"), which uses proxy connections that defer the commit until notified.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ class Lcn(TwoPhase, schema_name="lcn"):
     """Marks a method whose local transaction stays open until the outcome is known.
 
     Attributes:
-        locks: names the parameter that says what is changed, as in two-phase commit. With it the changes survive a
-            crash. Without it they do not.
+        locks: the name of the parameter that identifies the changed data, as in two-phase commit. The changes only
+            survive a crash if this is set.
     """
 
     scheme = "lcn"
@@ -38,15 +38,17 @@ class Lcn(TwoPhase, schema_name="lcn"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The initiator decides, or the timeout."""
+        """Commit or abort as the initiator requests, or abort on timeout."""
         return decide(state, event, commit="commit", abort="rollback")
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Work in the transaction's local transaction here, and leave that open."""
+        """Run the work in the transaction's local transaction, and leave it open."""
         gid = action.gid
         async with _turn(resource, gid):
             if self.locks:
-                await _notify(resource, gid, commit=False)  # its changes have to be on disk first
+                await _notify(
+                    resource, gid, commit=False
+                )  # close it so that the redo record can be committed first
                 result = await super().run(action, resource, work)
                 await _hold(resource, gid, lambda tables: (None, _redone(tables, gid)))
                 return result
@@ -85,19 +87,21 @@ class Lcn(TwoPhase, schema_name="lcn"):
                 was_called = await resource.database.transact(end)
         crash_point("branch has voted or ended")
         if is_committed and not was_called:
-            raise Refused(f"{action.method.path} is lost: its local transaction has ended with its process")
+            raise Refused(
+                f"{action.method.path} is lost: its local transaction was rolled back when its process exited"
+            )
 
 
 class Unnotified(InDoubt):
-    """Asks the coordinator about transactions that stay open. For the lifetime of a participant's server::
+    """Asks the coordinator for the outcome of transactions that stay open. Run it alongside the server::
 
         async with Unnotified(own.resource, coordinator), rpcfw.serve(...):
 
-    At its end it rolls back what is open then.
+    On exit, it rolls back all open transactions.
 
     Args:
-        resource: of the participant.
-        coordinator: a stub.
+        resource: the participant's resource.
+        coordinator: a stub for the coordinator.
     """
 
     def __init__(self, resource: Resource, coordinator: Coordinator) -> None:
@@ -107,13 +111,13 @@ class Unnotified(InDoubt):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Ask no more."""
+        """Stop polling and roll back all open transactions."""
         await super().__aexit__(kind, error, traceback)
         for gid in [*self._resource.held]:
             await _notify(self._resource, gid, commit=False)
 
     async def _find(self) -> set[str]:
-        if self._resource.held:  # the database may be theirs alone
+        if self._resource.held:  # held transactions may block all access to the database
             return {*self._resource.held}
         return await self._database.transact(lambda tables: redo.in_doubt(tables, Lcn.scheme))
 
@@ -124,19 +128,19 @@ class Unnotified(InDoubt):
 
 
 def _turn(resource: Resource, gid: str) -> asyncio.Lock:
-    """One thing at a time happens to what a transaction has open here."""
+    """Return the lock that serializes operations on a transaction's local transaction."""
     return resource.turns.setdefault(gid, asyncio.Lock())
 
 
 def _redone(tables: Tables, gid: str) -> bool:
-    """Make the changes of all redo records. Returns whether there were any."""
+    """Apply all of a transaction's redo records. Return whether there were any."""
     has_records = bool(redo.promises(tables, gid))
     redo.end_all(tables, gid, commit=True)
     return has_records
 
 
 async def _hold(resource: Resource, gid: str, work: Callable[[Tables], tuple[Any, bool]]) -> Any:
-    """Work in what a transaction has open here, or open it. The work says whether it is to stay so."""
+    """Run work in the held transaction, opening it if needed. `work` returns (result, whether to keep it open)."""
     held = resource.held.pop(gid, None) or await resource.database.hold()
     stays = False
     try:
@@ -150,7 +154,7 @@ async def _hold(resource: Resource, gid: str, work: Callable[[Tables], tuple[Any
 
 
 async def _notify(resource: Resource, gid: str, *, commit: bool) -> None:
-    """Commit what a transaction has open here, or roll it back."""
+    """Commit or roll back the held transaction, if there is one."""
     held = resource.held.pop(gid, None)
     if held is not None:
         await (held.commit() if commit else held.rollback())

@@ -1,9 +1,9 @@
-"""Saga: each call takes effect at once, and if a later one fails, others make up for it, the last one first.
+"""Saga: each call takes effect immediately. If a later call fails, earlier ones are compensated in reverse order.
 
-The decision is the pivot: before it everything can be compensated, and what is left for after it is retried until it
-works. No locks and no reservations, so others may see, and use, what is undone later.
+The commit decision is the pivot. Steps before it can be compensated, and steps after it are retried until they succeed.
+There are no locks or reservations, so other transactions may see and use changes that are later undone.
 
-After Hector Garcia-Molina and Kenneth Salem, "Sagas" (1987), with their backward and forward recovery.
+Based on Hector Garcia-Molina and Kenneth Salem, "Sagas" (1987), with both backward and forward recovery.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ RETRIABLE = "retriable"
 
 
 class Saga(Scheme, schema_name="saga"):
-    """Marks a step of sagas.
+    """Marks a method as a saga step.
 
     Attributes:
-        compensate: names the method that makes up for this one. It gets the arguments of the call. Empty for a step
-            that leaves nothing behind.
-        retriable: the step has nothing that may stop it, and is done after the commit, as often as it takes. Its call
-            only leaves the arguments, and returns None.
+        compensate: the name of the compensating method, which receives the same arguments. Leave it empty if the step
+            has no side effects.
+        retriable: whether the step runs after the commit and is retried until it succeeds. It must not be able to fail
+            permanently. The original call only stores its arguments and returns None.
     """
 
     scheme = "saga"
@@ -36,11 +36,11 @@ class Saga(Scheme, schema_name="saga"):
     retriable: bool = False
 
     def __post_init__(self) -> None:
-        """Raises ValueError for a step that would be both."""
+        """Raise ValueError if both `compensate` and `retriable` are set."""
         if self.retriable and self.compensate:
             raise ValueError(
-                f"{self!r}: a retriable step is done after the commit, when nothing is compensated any more; "
-                "leave one of the two out"
+                f"{self!r}: a retriable step runs after the commit, so it is never compensated; "
+                "set only one of `compensate` and `retriable`"
             )
 
     @property
@@ -50,7 +50,7 @@ class Saga(Scheme, schema_name="saga"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """After a commit only the retriable steps are left."""
+        """Run the retriable steps after a commit, or compensate after an abort."""
         if state.outcome == "open":
             match event:
                 case Decide(commit=True):
@@ -63,18 +63,18 @@ class Saga(Scheme, schema_name="saga"):
 
     @staticmethod
     def messages(state: State) -> Sequence[Message]:
-        """Compensations go one by one, the last call's first. One in trouble does not hold up the others."""
+        """Send compensations one at a time, in reverse call order. A stuck one does not block the others."""
         waiting = pending(state)
         return waiting[-1:] if state.action == "compensate" else waiting
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Work at once, or leave the arguments of a step that is to be done later."""
+        """Run the work immediately, or only store the arguments if the step is retriable."""
         if self.retriable and action.name == CALL:
             return await super().run(action, resource, lambda _: None)
         return await super().run(action, resource, work)
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """Make up for the call, or do at last what it asked for."""
+        """Compensate the call, or run a deferred retriable step."""
         if action.name == "compensate":
             await follow_up(action, resource, getattr(service, self.compensate or "", _nothing))
         elif action.name != "complete" or not self.retriable:
@@ -84,7 +84,7 @@ class Saga(Scheme, schema_name="saga"):
 
 
 async def _nothing(*_: Any) -> None:
-    """Make up for a step that leaves nothing behind."""
+    """Do nothing. This compensates a step that has no side effects."""
 
 
 saga = Saga

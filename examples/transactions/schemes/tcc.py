@@ -1,9 +1,9 @@
-"""Try, confirm, cancel: each call reserves what it needs, and later all reservations are used, or all are given back.
+"""Try-confirm-cancel (TCC): each call reserves resources, and all reservations are later confirmed or cancelled.
 
-All or nothing in the end, and no locks: each step is a local transaction of its own. Until the end others see that
-something is reserved. The price is three methods in place of one.
+The result is eventually atomic and needs no locks, because each step is a separate local transaction. Reservations are
+visible to others in the meantime. The cost is that each operation needs three methods.
 
-After Pat Helland, "Life beyond distributed transactions" (2007), and his tentative operations.
+Based on the tentative operations in Pat Helland, "Life beyond distributed transactions" (2007).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from examples.transactions.scheme import Action, Resource, Scheme, follow_up
 
 
 class Tcc(Scheme, schema_name="tcc"):
-    """Marks a method that reserves, and names those that use the reservation and give it back.
+    """Marks a method that makes a reservation, and names the methods that confirm and cancel it.
 
-    Both get the arguments of the call. They have to succeed, as the reservation is there.
+    Both receive the arguments of the original call. They must succeed, since the resources are already reserved.
     """
 
     scheme = "tcc"
@@ -27,11 +27,11 @@ class Tcc(Scheme, schema_name="tcc"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The initiator decides, or the timeout."""
+        """Commit or abort as the initiator requests, or abort on timeout."""
         return decide(state, event, commit="confirm", abort="cancel")
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """Use the reservation, or give it back."""
+        """Confirm or cancel the reservation."""
         if action.name == "cancel":
             await follow_up(action, resource, getattr(service, self.cancel))
         elif action.name != "confirm":

@@ -1,10 +1,10 @@
-"""Three-phase commit: before any branch commits, all know that all can. So the survivors can end it without the rest.
+"""Three-phase commit: all branches learn the vote before any commits, so they can finish without the coordinator.
 
-CanCommit asks for promises, as in two-phase commit. PreCommit says that all have promised, and DoCommit commits. Once
-PreCommit is said, the coordinator decides nothing that the participants may have decided without it: after a crash or
-its timeout it asks them what they have done (`settle`).
+CanCommit collects the votes, as in two-phase commit. PreCommit announces that all voted yes, and DoCommit commits.
+After PreCommit, the participants may decide on their own. So after a crash or timeout, the coordinator asks them for
+the outcome (`settle`) instead of deciding it.
 
-After Dale Skeen, "Nonblocking commit protocols" (1981).
+Based on Dale Skeen, "Nonblocking commit protocols" (1981).
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from examples.transactions.schemes.two_phase import TwoPhase
 from rpcfw.crash_points import crash_point
 
 ABORTED = "the participants have aborted it"
-"""How a branch refuses what is only for transactions that commit."""
+"""The reason with which a branch rejects a commit action after the participants have aborted."""
 
 
 class ThreePhase(TwoPhase, schema_name="three_phase"):
-    """Marks a method whose changes wait for the outcome. `locks` is that of two-phase commit."""
+    """Marks a method whose changes are deferred until the outcome is known. `locks` works as in `TwoPhase`."""
 
     scheme = "3pc"
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """A refusal or the timeout aborts it before PreCommit. After that they have the participants asked."""
+        """Abort on a rejection or timeout before PreCommit. After PreCommit, ask the participants instead."""
         if state.outcome != "open":
             return follow(state, event)
         match state.action, event:
@@ -61,7 +61,7 @@ class ThreePhase(TwoPhase, schema_name="three_phase"):
         return state
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Get the lock, and write a redo record."""
+        """Acquire the lock and write a redo record."""
         is_first, served_at = False, 0.0
         now = asyncio.get_running_loop().time
 
@@ -79,7 +79,7 @@ class ThreePhase(TwoPhase, schema_name="three_phase"):
         return result
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """Promise to commit, hear that all have promised, or do what was decided."""
+        """Vote, pre-commit, or apply the decision."""
         if action.name not in {"can_commit", "pre_commit", "settle", "do_commit", "abort"}:
             raise Refused(f"{self.scheme} has no action {action.name!r}")
         if action.name == "settle":

@@ -1,9 +1,9 @@
-"""Two-phase commit: first every branch promises that it can commit, then all are told to. Nobody sees what is undone.
+"""Two-phase commit: every branch first votes to commit, then all commit. Aborted changes are never visible.
 
-A branch that has promised keeps its locks until it knows the outcome, however long the coordinator is away. That is
-the price, and no protocol with one coordinator can avoid it.
+A branch that has voted keeps its locks until it learns the outcome, however long the coordinator is down. No protocol
+with a single coordinator can avoid this.
 
-After Jim Gray, "Notes on data base operating systems" (1978), with presumed abort.
+Based on Jim Gray, "Notes on data base operating systems" (1978), with presumed abort.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from examples.transactions.scheme import CALL, Action, Resource, Scheme
 from rpcfw.crash_points import crash_point
 
 PATIENCE_S = 0.5
-"""After which a call takes a lock away from a transaction that has not promised anything, which ends deadlocks."""
+"""How long a call waits before it takes a lock from an unprepared transaction. This breaks deadlocks."""
 LOCK_TIMEOUT_S = 2.0
-"""After which a call fails that has not got its lock."""
+"""How long a call waits for its lock before it fails."""
 PAUSE_S = 0.02
-"""Between two attempts to get a lock."""
+"""Delay between attempts to acquire a lock."""
 ASK_S = 5.0
-"""How often a participant asks for the outcome of what it has in doubt."""
+"""Interval at which a participant asks for the outcome of in-doubt transactions."""
 _logger = logging.getLogger("examples.transactions")
 
 
 class TwoPhase(Scheme, schema_name="two_phase"):
-    """Marks a method whose changes wait for the outcome.
+    """Marks a method whose changes are deferred until the outcome is known.
 
     Attributes:
-        locks: names the parameter that says what is changed. Calls with the same value wait for each other, in all
-            methods that share a database and have a parameter of this name.
+        locks: the name of the parameter that identifies the changed data. Calls with the same value are serialized
+            across all methods that share the database and lock a parameter of this name.
     """
 
     scheme = "2pc"
@@ -49,7 +49,7 @@ class TwoPhase(Scheme, schema_name="two_phase"):
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """All have to promise before the transaction is committed. One refusal, or the timeout, aborts it."""
+        """Commit once all branches have prepared. Abort on any rejection or on timeout."""
         if state.outcome != "open":
             return follow(state, event)
         match event:
@@ -74,14 +74,15 @@ class TwoPhase(Scheme, schema_name="two_phase"):
         return f"{self.locks}={arguments[names.index(self.locks)]}"
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Get the lock, and write a redo record."""
+        """Acquire the lock and write a redo record."""
         lock = self._lock(action.method, action.arguments)
         began = asyncio.get_running_loop().time()
         turn = resource.turns.setdefault(lock, asyncio.Lock())
         if turn.locked() and await resource.database.transact(
             lambda tables: Redo(tables, lock, action.gid).is_held
         ):
-            return await self._write(action, resource, work, lock, began)  # others wait for this transaction
+            # Skip the queue, which is waiting for this transaction.
+            return await self._write(action, resource, work, lock, began)
         async with turn:
             return await self._write(action, resource, work, lock, began)
 
@@ -92,7 +93,9 @@ class TwoPhase(Scheme, schema_name="two_phase"):
         since = now()
         owner = ""
         while True:
-            patience_s = PATIENCE_S if action.gid < owner else 3 * PATIENCE_S  # of two in a deadlock one wins
+            patience_s = (
+                PATIENCE_S if action.gid < owner else 3 * PATIENCE_S
+            )  # ensures one winner in a deadlock
             loser = owner if now() - since > patience_s else ""
 
             def write(tables: Tables, loser: str = loser) -> Any:
@@ -117,7 +120,7 @@ class TwoPhase(Scheme, schema_name="two_phase"):
             await asyncio.sleep(PAUSE_S)
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """Promise to commit, or do what was decided."""
+        """Prepare the branch, or apply the decision."""
         if action.name not in {"prepare", "commit", "abort"}:
             raise Refused(f"{self.scheme} has no action {action.name!r}")
 
@@ -141,13 +144,13 @@ class TwoPhase(Scheme, schema_name="two_phase"):
 
 
 class InDoubt:
-    """Asks the coordinator for outcomes that have not come. For the lifetime of a participant's server::
+    """Asks the coordinator for the outcome of in-doubt transactions. Run it alongside the server::
 
         async with InDoubt(database, coordinator), rpcfw.serve(...):
 
     Args:
-        database: of the participant.
-        coordinator: a stub.
+        database: the participant's database.
+        coordinator: a stub for the coordinator.
     """
 
     def __init__(self, database: Database, coordinator: Coordinator) -> None:
@@ -155,14 +158,14 @@ class InDoubt:
         self._coordinator = coordinator
 
     async def __aenter__(self) -> Self:
-        """Begin to ask."""
+        """Start polling."""
         self._task = asyncio.create_task(self._ask_always())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Ask no more."""
+        """Stop polling."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
@@ -173,7 +176,7 @@ class InDoubt:
                 now = await self._find()
                 await asyncio.gather(
                     *map(self._ask, sorted(now & before))
-                )  # younger ones are most likely about to end
+                )  # newer transactions will probably finish on their own
                 before = now
             except Exception:
                 _logger.exception("records in doubt cannot be read")
@@ -184,18 +187,18 @@ class InDoubt:
             async with asyncio.timeout(ASK_S):
                 outcome = await self._coordinator.outcome(gid)
         except (rpcfw.RpcError, TimeoutError):
-            return  # it is asked again
+            return  # retry in the next round
         try:
             await self._end(gid, commit=outcome == "committed")
         except Exception:
-            _logger.exception("%s is %s, and cannot be ended here", gid, outcome)
+            _logger.exception("%s is %s but could not be finished on this participant", gid, outcome)
 
     async def _find(self) -> set[str]:
-        """The transactions that have something here."""
+        """Return the transactions that hold locks in this database."""
         return await self._database.transact(lambda tables: redo.in_doubt(tables, TwoPhase.scheme))
 
     async def _end(self, gid: str, *, commit: bool) -> None:
-        """Do what was decided."""
+        """Apply the decision."""
         await self._database.transact(lambda tables: redo.end_all(tables, gid, commit=commit))
 
 

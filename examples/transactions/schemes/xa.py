@@ -1,9 +1,9 @@
-"""XA: two-phase commit by the databases themselves, which keep a prepared transaction with its locks through a crash.
+"""XA: two-phase commit run by the databases, which preserve prepared transactions and their locks across crashes.
 
-A branch is prepared when its call ends, so a result is also the promise to commit, and there is no round of votes.
-What makes a late call harmless is the branch guard: its row is a part of the prepared transaction.
+A branch is prepared when its call returns, so a result also counts as a vote and no voting round is needed. The branch
+guard's row is part of the prepared transaction, which makes late calls harmless.
 
-After "Distributed Transaction Processing: The XA Specification" (X/Open, 1991).
+Based on "Distributed Transaction Processing: The XA Specification" (X/Open, 1991).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from examples.transactions.schemes.two_phase import InDoubt
 from rpcfw.crash_points import crash_point
 
 LONGEST = 64
-"""Of the two parts of an xid, by X/Open's header."""
+"""Maximum length of each part of an Xid, as defined by X/Open."""
 
 
 class _Known(Exception):
-    """The call has come before."""
+    """The call is a duplicate."""
 
     def __init__(self, result: Any) -> None:
         super().__init__(result)
@@ -35,7 +35,7 @@ class _Known(Exception):
 
 
 def resource_manager(database: Database) -> ResourceManager:
-    """The database itself if it prepares transactions, and otherwise an emulation."""
+    """Return the database if it supports prepared transactions, otherwise an emulation."""
     if hasattr(database, "prepare"):
         return cast(ResourceManager, database)
     return EmulatedResourceManager(database)
@@ -44,19 +44,21 @@ def resource_manager(database: Database) -> ResourceManager:
 def _xid(action: Action) -> Xid:
     for name, value in (("gid", action.gid), ("branch", action.branch)):
         if not value.isascii() or len(value) > LONGEST:
-            message = f"{name}={value!r} is no name for XA, which takes {LONGEST} characters of ASCII"
+            message = (
+                f"{name}={value!r} is not a valid XA name: at most {LONGEST} ASCII characters are allowed"
+            )
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, message)
     return Xid(action.gid, action.branch)
 
 
 class Xa(Scheme, schema_name="xa"):
-    """Marks a method whose changes are prepared in its database, and wait there for the outcome."""
+    """Marks a method whose changes stay prepared in its database until the outcome is known."""
 
     scheme = "xa"
 
     @staticmethod
     def step(state: State, event: Event) -> State:
-        """The initiator decides, as all calls that gave a result are prepared; or the timeout."""
+        """Commit or abort as the initiator requests, or abort on timeout. Successful calls are already prepared."""
         if state.outcome == "open":
             match event:
                 case Decide(commit=True):
@@ -66,7 +68,7 @@ class Xa(Scheme, schema_name="xa"):
         return follow(state, event)
 
     async def run(self, action: Action, resource: Resource, work: Callable[[Tables], Any]) -> Any:
-        """Work in a transaction that is prepared at its end."""
+        """Run the work in a transaction and prepare it."""
 
         def guarded(tables: Tables) -> Any:
             is_new = False
@@ -78,7 +80,7 @@ class Xa(Scheme, schema_name="xa"):
 
             result = Guard(tables, action.gid, action.branch).once(CALL, first, action.packed)
             if not is_new:
-                raise _Known(result)  # nobody would end a second transaction
+                raise _Known(result)  # a second prepared transaction would never be finished
             return result
 
         try:
@@ -87,7 +89,7 @@ class Xa(Scheme, schema_name="xa"):
             return known.result
 
     async def act(self, action: Action, resource: Resource, service: Any) -> None:
-        """Commit what is prepared, or roll it back. What is not there was done before, or has never come."""
+        """Commit or roll back the prepared transaction. If there is none, it has finished or never started."""
         if action.name not in {"commit", "rollback"}:
             raise Refused(f"{self.scheme} has no action {action.name!r}")
         commits = action.name == "commit"
@@ -110,7 +112,7 @@ class Xa(Scheme, schema_name="xa"):
 
 
 class Recovery(InDoubt):
-    """Ends prepared transactions of which the coordinator speaks no more, as it was told to `abandon` them."""
+    """Finishes prepared transactions that the coordinator no longer sends messages for because of `abandon`."""
 
     async def _find(self) -> set[str]:
         return {xid.gid for xid in await resource_manager(self._database).prepared()}

@@ -1,1 +1,1 @@
-"""The shop: orders, stock and accounts, in each scheme."""
+"""The shop's order, stock and account services, implemented in each scheme."""

@@ -1,4 +1,4 @@
-"""The shop in the scheme `at`: each service makes its changes as it would without the others."""
+"""The shop in the `at` scheme. Each service makes its changes with ordinary SQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks that the shop's three databases fit together when all transactions are over."""
+"""Check that the shop's three databases are consistent after all transactions have finished."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Callable
 from typing import Any
 
 Read = Callable[[str, str], list[tuple[Any, ...]]]
-"""Gives the rows that a query finds in the database of a server: ``read("stock", "SELECT ...")``."""
+"""A function that runs a query on a server's database: ``read("stock", "SELECT ...")``."""
 
 LEFT = {"undo_records": "gid", "redo_records": "gid", "outbox": "id"}
-"""Tables that are empty when nothing is under way."""
+"""Tables that must be empty when no transaction is in progress, and their key columns."""
 
 
 def audit(read: Read, pieces: int, cents: int) -> list[str]:
-    """What does not add up; empty if all does."""
+    """Return a description of each inconsistency, or an empty list if there are none."""
     orders = read("orders", "SELECT number, owner, sku, quantity, cents, is_confirmed FROM orders")
     wrong = [
-        f"order {number} is neither confirmed nor gone"
+        f"order {number} is neither confirmed nor removed"
         for number, *_, is_confirmed in orders
         if not is_confirmed
     ]

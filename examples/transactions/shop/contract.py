@@ -1,4 +1,4 @@
-"""What the shop's services have in common in all schemes: types with their bounds, and errors of the trade."""
+"""The constrained types and business errors that the shop uses in all schemes."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ Cents = Annotated[int, msgspec.Meta(ge=0, le=10**12)]
 
 
 class SoldOut(rpcfw.ServiceError):
-    """There is not so much of it, or there is no such product."""
+    """The product is out of stock or does not exist."""
 
     sku: str
     quantity: int
 
 
 class NotEnoughMoney(rpcfw.ServiceError):
-    """The account does not cover it, or there is no such account."""
+    """The account has insufficient funds or does not exist."""
 
     user: str
     cents: int
 
 
 class Shop(Protocol):
-    """What customers call, in any scheme."""
+    """The interface that customers call, in any scheme."""
 
     async def place_order(self, user: Key, sku: Key, quantity: Quantity) -> str:
-        """Buy something. Returns the number of the order.
+        """Place an order and return its number.
 
         Raises:
-            SoldOut, NotEnoughMoney, Aborted: nothing was bought.
-            OutcomeUnknown: it is not known yet whether it was.
+            SoldOut, NotEnoughMoney, Aborted: the order failed and had no effect.
+            OutcomeUnknown: it is not yet known whether the order succeeded.
         """
         ...
 

@@ -1,9 +1,9 @@
-"""One of several coordinators of the shop, each a process of its own. They keep their log together by Raft.
+"""Run one of several coordinators for the shop. The coordinators replicate their log with Raft.
 
     python -m examples.transactions.shop.coordinators URL FOLDER coordinator=URL,URL,URL orders=URL stock=URL ...
 
-Or they share a database, whose URL stands in place of the folder. They do what the server ``coordinator`` does, but for
-its broker: reliable messages need that one.
+To share a database instead, pass its URL in place of the folder. These processes replace the ``coordinator`` server,
+but do not provide the broker that reliable messages need.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from rpcfw.raft import Member
 from rpcfw.storage import FileStorage, Storage
 
 IN_MEMORY_S = 3600.0
-"""How long the replicated log has what is over, which is in memory."""
+"""How long the replicated log keeps finished transactions in memory."""
 TABLES = (*log.TABLES, lease.TABLE)
-"""Of a database that they share."""
+"""The tables of a shared database."""
 LIMITS = rpcfw.Limits(min_ping_interval_s=0.2)
-"""Clients look often whether the one that leads is there."""
+"""Clients ping frequently to detect a failed leader."""
 
 
 @contextlib.asynccontextmanager
@@ -47,12 +47,12 @@ async def serving(
     """Run one of the coordinators.
 
     Args:
-        url: its own.
-        urls: of all servers by name, those of the coordinators with commas in between.
-        storage: for its own copy of the log; None where there is a database.
-        listen: where, if not at its URL.
-        connect: makes its clients.
-        database: with `TABLES`, the same for all coordinators.
+        url: this coordinator's URL.
+        urls: all server URLs by name. The coordinators' URLs are separated by commas.
+        storage: storage for this coordinator's copy of the log, or None to use `database`.
+        listen: the address to listen on. Defaults to `url`.
+        connect: the function that creates clients.
+        database: a database shared by all coordinators. It must contain `TABLES`.
     """
     async with contextlib.AsyncExitStack() as stack:
         clients = {
@@ -94,7 +94,7 @@ def _both(
 
 
 async def run(url: str, urls: Mapping[str, str], place: str) -> None:
-    """Serve until the process is told to end."""
+    """Serve until SIGINT or SIGTERM."""
     ending = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ending.set)
@@ -116,17 +116,17 @@ async def run(url: str, urls: Mapping[str, str], place: str) -> None:
 def main() -> None:
     """Read the command line and serve."""
     parser = argparse.ArgumentParser(prog="python -m examples.transactions.shop.coordinators")
-    parser.add_argument("url", help="of this coordinator")
+    parser.add_argument("url", help="URL of this coordinator")
     parser.add_argument(
         "place",
-        help="a folder for its own copy of the log; or postgresql://USER@HOST/NAME or mysql://USER@HOST/NAME, "
-        "the same for all coordinators",
+        help="directory for this coordinator's copy of the log, or the URL of a shared database "
+        "(postgresql://USER@HOST/NAME or mysql://USER@HOST/NAME)",
     )
     parser.add_argument(
         "urls",
         nargs="+",
         metavar="NAME=URL",
-        help="all servers; coordinator=URL,URL,URL has all coordinators",
+        help="all servers; coordinator=URL,URL,URL lists all coordinators",
     )
     options = parser.parse_args()
     urls = dict(server.partition("=")[::2] for server in options.urls)
@@ -135,7 +135,7 @@ def main() -> None:
             "give URLs for each of coordinator, orders, stock, accounts, as in stock=tcp://127.0.0.1:7002"
         )
     if options.url not in urls["coordinator"].split(","):
-        parser.error(f"{options.url} is none of the coordinators {urls['coordinator']}")
+        parser.error(f"{options.url} is not one of the coordinators {urls['coordinator']}")
     try:
         asyncio.run(run(options.url, urls, options.place))
     except (OSError, ValueError, rpcfw.RpcError) as error:

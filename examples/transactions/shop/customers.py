@@ -1,4 +1,4 @@
-"""Customers of the shop, and what they were told."""
+"""Simulated customers and the order results they have received."""
 
 from __future__ import annotations
 
@@ -16,39 +16,41 @@ from examples.transactions.shop.tables import PRICES, USERS
 
 @dataclasses.dataclass
 class Told:
-    """What became of orders, as far as customers know."""
+    """The outcomes of orders, as known to the customers."""
 
     bought: set[str] = dataclasses.field(default_factory=set)
     failed: int = 0
     unknown: set[str] = dataclasses.field(default_factory=set)
 
     async def ask(self, coordinator: rpcfw.Client, orders: rpcfw.Client) -> None:
-        """Ask for what was unknown, when nothing is in the way."""
+        """Query the outcome of each unknown order. Call this after all faults are repaired."""
         for number in sorted(self.unknown):
             shop = SHOPS[number.partition("-")[0]]
-            has_outcomes = hasattr(shop.Orders, "outcome")  # that is a shop without a coordinator
+            has_outcomes = hasattr(
+                shop.Orders, "outcome"
+            )  # only shops without a coordinator have this method
             asked = orders.stub(shop.Orders) if has_outcomes else coordinator.stub(Coordinator)
             if await asked.outcome(number) == "committed":
                 self.bought.add(number)
 
     def wrong(self, orders: set[str]) -> list[str]:
-        """What does not fit the orders that there are, when all is over and nothing is unknown."""
+        """Compare the reported outcomes with the stored orders. All outcomes must be known and final."""
         wrong = [f"order {number} was confirmed, and is lost" for number in self.bought - orders]
         return wrong + [f"order {number} was not confirmed, and is there" for number in orders - self.bought]
 
 
 def identifies(shop: Any) -> rpcfw.Middleware:
-    """What customers of a shop need in their clients to know of each order by its number."""
+    """Return the client middleware that assigns each order its number in advance."""
     return identified(next(name for name, known in SHOPS.items() if known is shop))
 
 
 async def buy(shop: Any, rng: random.Random, told: Told) -> None:
-    """Place an order at random, and note what comes of it."""
+    """Place a random order and record the result."""
     await order(shop, told, rng.choice(USERS), rng.choice([*PRICES]), rng.randint(1, 6))
 
 
 async def order(shop: Any, told: Told, user: str, sku: str, quantity: int) -> str:
-    """Place an order, and note what comes of it. Returns that in words, as the customer knows it."""
+    """Place an order, record the result and return a short description of it."""
     try:
         told.bought.add(await shop.place_order(user, sku, quantity))
     except (SoldOut, NotEnoughMoney, Aborted) as error:

@@ -1,4 +1,4 @@
-"""The shop by `messages`, where the first one is sent as half a message, without an outbox."""
+"""A variant of the `messages` shop that sends the first message as a half message instead of using an outbox."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from examples.transactions.shop.messages import Book, Order, OrderPlaced
 
 
 class _Known(Exception):
-    """The order is there, so it must not be sent again."""
+    """The order already exists, so it must not be sent again."""
 
 
 @rpcfw.service("half.Orders")
@@ -34,12 +34,12 @@ class Orders(Shop):
         try:
             await self._book.mailbox.transact_with(OrderPlaced(order), place)
         except _Known:
-            pass  # what has become of it is told
+            pass  # report the outcome of the existing order
         except rpcfw.RpcError as error:
             raise Aborted(order.number, str(error)) from error
         return await self._book.bought(order)
 
     @rpcfw.idempotent
     async def outcome(self, number: Key) -> Outcome:
-        """What has become of an order, as soon as that is known. One that was not placed by now never will be."""
+        """Wait for the outcome of an order. If it has not been placed yet, it is aborted."""
         return await self._book.outcome(number)

@@ -1,4 +1,4 @@
-"""The shop in the scheme `lcn`: methods make their changes, and the databases keep them from others until the end."""
+"""The shop in the `lcn` scheme. The databases isolate each method's changes until the transaction ends."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The shop by messages alone, without a coordinator: each service does its part, and tells the next one.
+"""The shop built on messages without a coordinator. Each service does its part and notifies the next one.
 
     OrderPlaced -> stock -> ProductsTaken -> accounts -> OrderPaid -> orders
                    stock <- PaymentRefused <- accounts
                    stock -> OrderRefused -> orders
 
-That is a choreographed saga: a service that refuses sends a message by which the others give back what they took.
+This is a choreographed saga. A service that rejects an order sends a message that makes the others compensate.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ PATIENCE_S = 5.0
 OUTCOMES = """CREATE TABLE IF NOT EXISTS order_outcomes (
     number VARCHAR(100) PRIMARY KEY, failure VARCHAR(100) NOT NULL, cents INTEGER NOT NULL
 )"""
-"""A table for what has become of each order. The failure is empty where there was none."""
+"""The table of order outcomes. `failure` is empty for a successful order."""
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What somebody wants to buy, with its price as soon as that is known."""
+    """An order. `cents` is set once the price is known."""
 
     number: str
     user: str
@@ -42,31 +42,31 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class OrderPlaced(msgspec.Struct, frozen=True):
-    """Stock, take the products."""
+    """Asks the stock service to take the products."""
 
     order: Order
 
 
 class ProductsTaken(msgspec.Struct, frozen=True):
-    """Accounts, take the money."""
+    """Asks the account service to charge the customer."""
 
     order: Order
 
 
 class PaymentRefused(msgspec.Struct, frozen=True):
-    """Stock, take the products back."""
+    """Asks the stock service to restock the products."""
 
     order: Order
 
 
 class OrderPaid(msgspec.Struct, frozen=True):
-    """Orders, confirm it."""
+    """Asks the order service to confirm the order."""
 
     order: Order
 
 
 class OrderRefused(msgspec.Struct, frozen=True):
-    """Orders, remove it. The failure is the name of an error."""
+    """Asks the order service to remove the order. `failure` is the name of the error."""
 
     order: Order
     failure: str
@@ -79,7 +79,7 @@ SUBSCRIBERS = {
     "OrderPaid": ["orders"],
     "OrderRefused": ["orders"],
 }
-"""The servers that want each message."""
+"""The subscribers of each topic."""
 
 
 class Stock:
@@ -121,7 +121,7 @@ class Accounts:
 
 
 class Book:
-    """The orders, and customers who wait for what becomes of theirs."""
+    """Stores orders and notifies the customers who are waiting for their outcomes."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox
@@ -130,9 +130,9 @@ class Book:
         mailbox.receive(OrderRefused, self._remove, self._tell)
 
     def write(self, rows: Tables, order: Order) -> bool:
-        """Write a new order in a local transaction. Returns False for one that is known.
+        """Write a new order in a local transaction. Return False if it already exists.
 
-        Raises Aborted if its number is that of an order for something else.
+        Raises Aborted if its number belongs to a different order.
         """
         for known in rows.rows("SELECT owner, sku, quantity FROM orders WHERE number = ?", order.number):
             if known != (order.user, order.sku, order.quantity):
@@ -144,7 +144,7 @@ class Book:
         return True
 
     async def bought(self, order: Order) -> str:
-        """Wait for what becomes of an order. Returns its number, or raises what `Shop.place_order` does."""
+        """Wait for the outcome of an order. Return its number, or raise the same errors as `Shop.place_order`."""
         try:
             async with asyncio.timeout(PATIENCE_S):
                 failure, cents = await self._decided(order.number)
@@ -159,11 +159,11 @@ class Book:
         return order.number
 
     async def outcome(self, number: str) -> Outcome:
-        """What has become of an order, as soon as that is known. One that was not placed by now never will be."""
+        """Wait for the outcome of an order. If it has not been placed yet, it is aborted."""
 
         def close(rows: Tables) -> None:
             if not rows.rows("SELECT number FROM orders WHERE number = ?", number):
-                rows.add("order_outcomes", number=number, failure="it was given up before it came", cents=0)
+                rows.add("order_outcomes", number=number, failure="it was aborted before it arrived", cents=0)
 
         await self.mailbox.transact(close)
         failure, _ = await self._decided(number)
@@ -197,7 +197,7 @@ class Book:
 
 @rpcfw.service("messages.Orders")
 class Orders(Shop):
-    """Orders of the customers, which go to the others by an outbox."""
+    """The order service. It sends orders to the other services through an outbox."""
 
     def __init__(self, book: Book) -> None:
         self._book = book
@@ -216,5 +216,5 @@ class Orders(Shop):
 
     @rpcfw.idempotent
     async def outcome(self, number: Key) -> Outcome:
-        """What has become of an order, as soon as that is known. One that was not placed by now never will be."""
+        """Wait for the outcome of an order. If it has not been placed yet, it is aborted."""
         return await self._book.outcome(number)

@@ -1,4 +1,4 @@
-"""What the service of the orders is made of, in all schemes that have a coordinator."""
+"""The base class of the order service in all schemes that use a coordinator."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ Accounts = TypeVar("Accounts")
 
 
 class TransactionalOrders(Shop, Generic[Stock, Accounts]):
-    """Base of the service: it begins transactions, and takes part in them like the others.
+    """An order service that starts transactions and also takes part in them.
 
     Args:
-        database: its own.
-        transaction: begins them.
-        orders: a stub of itself.
-        stock: a stub.
-        accounts: a stub.
+        database: the service's database.
+        transaction: the object that starts transactions.
+        orders: a stub for this service.
+        stock: a stub for the stock service.
+        accounts: a stub for the account service.
     """
 
     def __init__(

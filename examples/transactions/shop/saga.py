@@ -1,4 +1,4 @@
-"""The shop in the scheme `saga`: products and money change hands at once, and are given back if the order fails."""
+"""The shop in the `saga` scheme. Stock and money are taken immediately and returned if the order fails."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Stock:
 
     @rpcfw.local
     async def give_back(self, sku: str, quantity: int) -> None:
-        """They are for sale again."""
+        """Return products to the stock."""
         await self._database.transact(lambda rows: tables.change_stock(rows, sku, available=quantity))
 
 
@@ -44,7 +44,7 @@ class Accounts:
 
     @rpcfw.local
     async def refund(self, user: str, cents: int) -> None:
-        """Give it back."""
+        """Return money to an account."""
         await self._database.transact(lambda rows: tables.change_account(rows, user, available=cents))
 
 

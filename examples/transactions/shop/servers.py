@@ -3,7 +3,7 @@
     python -m examples.transactions.shop.servers stock FOLDER stock=tcp://127.0.0.1:7002 orders=... ...
     python -m examples.transactions.shop.servers stock postgresql://localhost/stock stock=tcp://... ...
 
-A new scheme has its line in `SCHEMES`, and a module here with the classes `Stock`, `Accounts` and `Orders`.
+A new scheme needs an entry in `SCHEMES` and a module in this package with the classes `Stock`, `Accounts` and `Orders`.
 """
 
 from __future__ import annotations
@@ -63,35 +63,35 @@ SCHEMES: dict[type[Scheme], Any] = {
     At: at,
     Xa: xa,
 }
-"""Each scheme, and the shop in it."""
+"""Maps each scheme to its shop module."""
 SHOPS = {scheme.scheme: shop for scheme, shop in SCHEMES.items()} | {
     "messages": messages,
     "half": half_messages,
 }
-"""All shops, also those without a coordinator. The numbers of their orders begin with these names."""
+"""All shops, including those without a coordinator. Their order numbers start with these names."""
 TABLES = {
     "coordinator": (*log.TABLES, *broker.TABLES),
     "orders": (*tables.ORDERS, *mailbox.TABLES, messages.OUTCOMES),
     "stock": (*tables.STOCK, *mailbox.TABLES),
     "accounts": (*tables.ACCOUNTS, *mailbox.TABLES),
 }
-"""What the database of each server needs."""
+"""The schema of each server's database."""
 PARTICIPANTS = "orders", "stock", "accounts"
 QUICK = rpcfw.ConnectionOptions(attempt_s=1.0, first_backoff_s=0.05, max_backoff_s=0.5)
-"""Servers that wait for each other notice soon that one is back."""
+"""Short backoff, so that servers reconnect quickly after a restart."""
 
 
 async def open_database(
     name: str, path: str | Path, *, pieces: int = 1000, cents: int = 100_000, connect: Connect | None = None
 ) -> Database:
-    """The database of a server, with its tables. A new one gets the products and accounts of the shop.
+    """Open a server's database and create its tables. A new database is filled with products and accounts.
 
     Args:
-        name: of the server.
-        path: of its file, or the URL of a database that only this server uses.
-        pieces: of each product.
-        cents: in each account.
-        connect: opens the file where it is on a simulated disk.
+        name: the server's name.
+        path: a file path, or the URL of a database that only this server uses.
+        pieces: the initial stock of each product.
+        cents: the initial balance of each account.
+        connect: a custom function to open the file, for example on a simulated disk.
     """
     database = SqliteDatabase(path, TABLES[name], connect) if connect else database_at(path, TABLES[name])
 
@@ -110,7 +110,7 @@ def connect_to(
     middleware: Sequence[rpcfw.Middleware] = (),
     connect: Callable[..., rpcfw.Client] = rpcfw.connect,
 ) -> rpcfw.Client:
-    """A client of a server, or of several coordinators with commas in between: it follows the one that leads."""
+    """Create a client for a server. Given comma-separated coordinator URLs, the client follows the leader."""
     cluster = (
         rpcfw.ClusterOptions(routers=[ToLeader()], heartbeat_s=0.5, max_missed_heartbeats=2)
         if "," in urls
@@ -120,7 +120,7 @@ def connect_to(
 
 
 def branches_of(clients: Mapping[str, rpcfw.Client]) -> dict[str, Branches]:
-    """Where a coordinator finds the branches of each service, by clients of the three participants."""
+    """Map each service name to its participant's `Branches` stub."""
     stubs = {name: client.stub(Branches) for name, client in clients.items()}
     return {
         rpcfw.spec_of(getattr(shop, name.capitalize())).name: stub
@@ -141,12 +141,12 @@ async def serving(
     """Run one of the servers.
 
     Args:
-        name: which one.
-        urls: of all four, by name.
-        database: its own, as `open_database` gives it.
-        listen: where, if not at its URL.
-        middleware: of the server.
-        connect: makes its clients.
+        name: the server to run.
+        urls: the URLs of all four servers, by name.
+        database: the server's database, from `open_database`.
+        listen: the address to listen on. Defaults to the server's URL.
+        middleware: the server's middleware.
+        connect: the function that creates clients.
     """
     async with contextlib.AsyncExitStack() as stack:
 
@@ -200,7 +200,7 @@ async def serving(
 
 
 async def run(name: str, urls: Mapping[str, str], where: str | Path) -> None:
-    """Serve until the process ends, with a database as `open_database` takes it."""
+    """Open the database at `where` and serve until the process exits."""
     database = await open_database(name, where)
     try:
         async with serving(name, urls, database) as server:
@@ -213,7 +213,7 @@ async def run(name: str, urls: Mapping[str, str], where: str | Path) -> None:
 def main() -> None:
     """Read the command line and serve."""
     parser = argparse.ArgumentParser(prog="python -m examples.transactions.shop.servers")
-    parser.add_argument("name", choices=TABLES, help="which of the servers this is")
+    parser.add_argument("name", choices=TABLES, help="the server to run")
     parser.add_argument(
         "database",
         help="postgresql://USER@HOST/NAME or mysql://USER@HOST/NAME, a file that ends in .db, or a folder for one",

@@ -1,4 +1,4 @@
-"""The shop's servers on simulated hosts, to see what crashes and partitions do to an order."""
+"""The shop's servers on simulated hosts, for testing how crashes and partitions affect orders."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from rpcfw.testing import Host, Simulation
 from rpcfw.testing.sqlite import Connection, connect
 
 URLS = {name: f"tcp://{name}:7000" for name in TABLES}
-"""Of the servers. Their hosts have their names."""
+"""The server URLs. Each host is named after its server."""
 
 
 class SimulatedShop:
-    """The four servers, each with a database on its host's disk, which outlasts a crash."""
+    """The four servers, each with a database on a simulated disk that survives crashes."""
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
-        self._connections: list[Connection] = []  # apsw complains of those that a crash drops
+        self._connections: list[
+            Connection
+        ] = []  # keep references, or apsw warns about connections dropped by a crash
         for name in TABLES:
             simulation.host(name, self._serve)
 
@@ -33,6 +35,6 @@ class SimulatedShop:
             await server.wait_closed()
 
     def rows(self, name: str, query: str) -> list[tuple[Any, ...]]:
-        """What is in the database of a server."""
+        """Run a query on a server's database."""
         with contextlib.closing(connect(self._simulation.host(name).disk, "shop.db")) as database:
             return database.execute(query).fetchall()

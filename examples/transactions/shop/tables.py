@@ -1,6 +1,6 @@
-"""The shop's tables, the changes that all schemes make in them, and what has to add up when all is over.
+"""The shop's tables and the operations on them that all schemes share.
 
-Amounts are available or frozen, and neither goes below 0. Each of the three services has a database of its own.
+Amounts are either available or frozen, and neither can be negative. Each service has its own database.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ ORDERS = (
 )
 
 PRICES = {"tea": 300, "coffee": 500}
-"""What the shop sells, in cents."""
+"""The price of each product in cents."""
 USERS = ("ada", "ben", "carla")
-"""Who has an account."""
+"""The customers who have an account."""
 
 
 def fill_stock(tables: Tables, pieces: int) -> None:
-    """Add this number of each product that the shop does not have yet."""
+    """Add each missing product with a stock of `pieces`."""
     for sku, price_cents in PRICES.items():
         tables.add("stock", sku=sku, available=pieces, frozen=0, price_cents=price_cents)
 
@@ -57,7 +57,7 @@ def fill_accounts(tables: Tables, cents: int) -> None:
 
 
 def change_stock(tables: Tables, sku: str, available: int = 0, frozen: int = 0) -> int:
-    """Add to the amounts of a product. Returns its price in cents; raises SoldOut where one would be below 0."""
+    """Adjust a product's amounts and return its price in cents. Raises SoldOut if an amount would be negative."""
     changed = tables.run(
         "UPDATE stock SET available = available + ?, frozen = frozen + ? "
         "WHERE sku = ? AND available + ? >= 0 AND frozen + ? >= 0",
@@ -70,7 +70,7 @@ def change_stock(tables: Tables, sku: str, available: int = 0, frozen: int = 0) 
 
 
 def change_account(tables: Tables, owner: str, available: int = 0, frozen: int = 0) -> None:
-    """Add to the amounts of an account, in cents. Raises NotEnoughMoney where one would be below 0."""
+    """Adjust an account's amounts, in cents. Raises NotEnoughMoney if an amount would be negative."""
     changed = tables.run(
         "UPDATE accounts SET available = available + ?, frozen = frozen + ? "
         "WHERE owner = ? AND available + ? >= 0 AND frozen + ? >= 0",
@@ -91,5 +91,5 @@ def confirm_order(tables: Tables, number: str) -> None:
 
 
 def remove_order(tables: Tables, number: str) -> None:
-    """Forget an order."""
+    """Delete an order."""
     tables.run("DELETE FROM orders WHERE number = ?", number)

@@ -1,4 +1,4 @@
-"""The shop in the scheme `tcc`: each service reserves, and uses or gives back what it has reserved."""
+"""The shop in the `tcc` scheme. Each service makes a reservation, then confirms or cancels it."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ class Stock:
     @tcc(confirm="take", cancel="give_back")
     @rpcfw.method(idempotent=True, raises=[SoldOut])
     async def reserve(self, sku: Key, quantity: Quantity) -> int:
-        """Put products aside. Returns the price of one in cents."""
+        """Reserve products and return the unit price in cents."""
         return await self._database.transact(
             lambda rows: tables.change_stock(rows, sku, available=-quantity, frozen=quantity)
         )
 
     @rpcfw.local
     async def take(self, sku: str, quantity: int) -> None:
-        """They are sold."""
+        """Confirm the sale of the reserved products."""
         await self._database.transact(lambda rows: tables.change_stock(rows, sku, frozen=-quantity))
 
     @rpcfw.local
     async def give_back(self, sku: str, quantity: int) -> None:
-        """They are for sale again."""
+        """Return the reserved products to the stock."""
         await self._database.transact(
             lambda rows: tables.change_stock(rows, sku, available=quantity, frozen=-quantity)
         )
@@ -50,19 +50,19 @@ class Accounts:
     @tcc(confirm="take", cancel="give_back")
     @rpcfw.method(idempotent=True, raises=[NotEnoughMoney])
     async def reserve(self, user: Key, cents: Cents) -> None:
-        """Hold money back."""
+        """Reserve money in an account."""
         await self._database.transact(
             lambda rows: tables.change_account(rows, user, available=-cents, frozen=cents)
         )
 
     @rpcfw.local
     async def take(self, user: str, cents: int) -> None:
-        """It is paid."""
+        """Charge the reserved money."""
         await self._database.transact(lambda rows: tables.change_account(rows, user, frozen=-cents))
 
     @rpcfw.local
     async def give_back(self, user: str, cents: int) -> None:
-        """It can be spent again."""
+        """Release the reserved money."""
         await self._database.transact(
             lambda rows: tables.change_account(rows, user, available=cents, frozen=-cents)
         )
@@ -91,10 +91,10 @@ class Orders(TransactionalOrders[Stock, Accounts]):
 
     @rpcfw.local
     async def confirm(self, number: str, *_: Any) -> None:
-        """It counts."""
+        """Confirm the order."""
         await self._database.transact(lambda rows: tables.confirm_order(rows, number))
 
     @rpcfw.local
     async def remove(self, number: str, *_: Any) -> None:
-        """It never was."""
+        """Delete the order."""
         await self._database.transact(lambda rows: tables.remove_order(rows, number))

@@ -1,4 +1,4 @@
-"""The shop in the scheme `3pc`: as in two-phase commit, with another marker above the methods."""
+"""The shop in the `3pc` scheme. It differs from two-phase commit only in the method decorator."""
 
 from __future__ import annotations
 

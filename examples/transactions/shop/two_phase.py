@@ -1,4 +1,4 @@
-"""The shop in the scheme `2pc`: methods change what they want to, and nobody sees it before all have promised."""
+"""The shop in the `2pc` scheme. Changes are invisible until all branches have voted to commit."""
 
 from __future__ import annotations
 

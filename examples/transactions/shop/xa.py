@@ -1,4 +1,4 @@
-"""The shop in the scheme `xa`: each service changes what it wants to, and its database waits for the outcome."""
+"""The shop in the `xa` scheme. Each database keeps its changes prepared until the outcome is known."""
 
 from __future__ import annotations
 

@@ -75,6 +75,6 @@ def test_what_is_done_quietly_is_one_step():
     steps = record("cluster n1 n2 n3\nquiet campaign n1\nquiet settle\ncrash n1\nlog\n", "mine")["steps"]
     assert [step["text"] for step in steps] == [
         "The nodes start.",
-        "The power goes, and with it what was not synced: n1.",
+        "Power failure, which loses all unsynced data: n1.",
     ]
     assert steps[0]["nodes"]["n1"]["role"] == "leader"

@@ -165,7 +165,7 @@ def test_a_watch_that_is_too_late_or_too_slow_is_told(monkeypatch):
             value = b"x" * 100_000  # so that few of them are on their way
             for _ in range(50):
                 await store.put("a", value)
-            with pytest.raises(ChangesGone, match="read the keys anew, and watch from their revision on"):
+            with pytest.raises(ChangesGone, match="read the keys again and watch from their revision"):
                 async for _ in slow:
                     await asyncio.sleep(0.1)
             with pytest.raises(ChangesGone):

@@ -56,7 +56,7 @@ async def test_the_commands_do_what_they_say(address, capfd, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["get", "tea"], "say where the servers are"),
+        (["get", "tea"], "no servers specified"),
         (["get", "tea", "--servers", "here"], "'here' is neither an endpoint nor a registry"),
         (
             ["get", "tea", "--servers", "tcp://127.0.0.1:1", "--timeout", "0.1"],
@@ -74,16 +74,16 @@ def test_a_command_says_in_a_line_what_is_wrong(words, message, capsys, monkeypa
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("n4 log n1=tcp://h:1 n2=tcp://h:2", "'n4' is none of the servers n1, n2"),
-        ("tcp://h:3 log tcp://h:1 tcp://h:2", "'tcp://h:3' is none of the servers tcp://h:1, tcp://h:2"),
+        ("n4 log n1=tcp://h:1 n2=tcp://h:2", "'n4' is not one of the servers n1, n2"),
+        ("tcp://h:3 log tcp://h:1 tcp://h:2", "'tcp://h:3' is not one of the servers tcp://h:1, tcp://h:2"),
         ("n1 log n1=h:1", "'h:1' is not an endpoint: start it with one of tcp://"),
         ("n1 log n1=tcp://h:1,h:2", "for several addresses, use static://HOST:PORT,HOST:PORT"),
-        ("n1 log n1=tcp://h:0", "'tcp://h:0' has no port that others could call"),
+        ("n1 log n1=tcp://h:0", "'tcp://h:0' needs a fixed port"),
         (
             "n1 log n1=tcp://h:1 --token-file missing",
             "--token-file: [Errno 2] No such file or directory: 'missing'",
         ),
-        ("n1 log n1=tcp://h:1 n2=tcp://h:1", "'n2=tcp://h:1' is there twice"),
+        ("n1 log n1=tcp://h:1 n2=tcp://h:1", "'n2=tcp://h:1' is listed twice"),
     ],
 )
 def test_a_server_says_in_a_line_what_is_wrong_with_its_arguments(words, message, capsys):
@@ -127,7 +127,7 @@ async def test_a_server_joins_a_running_store_and_another_one_leaves(address, tm
 async def test_a_server_that_finds_no_store_to_join_says_so(tmp_path, monkeypatch):
     monkeypatch.setattr("examples.consensus.store.server.ASK_S", 0.1)
     own, other = (free_url() for _ in range(2))
-    with pytest.raises(ConnectionError, match="none of the other servers answers"):
+    with pytest.raises(ConnectionError, match="none of the other servers is reachable"):
         await serve(own, [own, other], tmp_path / "log", "", joins=True)
 
 

@@ -25,7 +25,9 @@ def test_stamps_follow_the_time_of_day_and_whatever_was_seen():
     ]  # fmt: skip
     clock.see(Stamp(9, 3, "b"), now_ms=8)
     assert clock.stamp(8) == Stamp(9, 4, "a") > Stamp(9, 3, "b")
-    with pytest.raises(ClockAhead, match="a stamp of b is 61 s ahead; set the clocks of both servers"):
+    with pytest.raises(
+        ClockAhead, match="a timestamp from b is 61 s ahead; synchronize the clocks of both servers"
+    ):
         clock.see(Stamp(61_008, 0, "b"), now_ms=8)
     assert clock.stamp(8) == Stamp(9, 5, "a")
 

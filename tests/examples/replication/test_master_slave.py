@@ -123,7 +123,7 @@ def test_a_master_without_slaves_refuses_writes_or_says_that_nobody_has_them(alo
             with pytest.raises(NotCommitted, match="no slave has confirmed it in time"):
                 await store.write("tea", "4")
             await asyncio.sleep(0.5)
-            with pytest.raises(NotCommitted, match="no slave copies the log") as refused:
+            with pytest.raises(NotCommitted, match="no slave is replicating the log") as refused:
                 await store.write("tea", "5")
             assert not refused.value.is_written
             assert await store.read("tea") == "3"

@@ -47,5 +47,5 @@ def test_a_shard_without_a_majority_costs_its_own_keys_alone():
 
 
 def test_a_store_without_shards_is_refused():
-    with pytest.raises(ValueError, match="a key would belong nowhere"):
+    with pytest.raises(ValueError, match="at least one shard is required"):
         ShardedStore({})

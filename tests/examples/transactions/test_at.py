@@ -295,7 +295,7 @@ def test_a_row_that_an_outsider_has_changed_waits_for_an_operator(ends_by: str) 
                         raise Aborted(gid, "changed my mind")
             await asyncio.sleep(10.0)
             [status] = await coordinator.unfinished()
-            assert 'stock ["tea"] was changed by somebody else' in status.troubles["at.Stock/take"]
+            assert 'stock ["tea"] was changed by another writer' in status.troubles["at.Stock/take"]
             assert world.rows("stock", tea) == [(7,)]
             assert world.rows("accounts", "SELECT available FROM accounts WHERE owner = 'ada'") == [(10_000,)]
             with pytest.raises(Aborted, match=rf"stock.stock .* is locked by {gid}"):

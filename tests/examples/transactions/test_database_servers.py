@@ -180,7 +180,7 @@ async def test_a_server_that_was_killed_is_used_again(server: DatabaseServer) ->
     reading = asyncio.create_task(names(database))
     await server.start()
     assert await reading == ["a", "b", "c"]
-    with pytest.raises(rpcfw.RpcError, match=r"went away.*undone"):
+    with pytest.raises(rpcfw.RpcError, match=r"disconnected.*rolled back"):
         await held.run(note("more"))
     await held.rollback()
     await database.close()
@@ -192,7 +192,7 @@ async def test_a_server_that_hangs_keeps_nobody_for_long(server: DatabaseServer)
     await patient.transact(note("a"))
     patient._timeout_s = 0.2
     with server.stopped():
-        with pytest.raises(rpcfw.RpcError, match="did not answer") as failure:
+        with pytest.raises(rpcfw.RpcError, match="did not respond") as failure:
             await names(patient)
         assert failure.value.code is rpcfw.Code.UNAVAILABLE
     patient._timeout_s = 5.0
@@ -219,7 +219,7 @@ async def test_a_commit_without_an_answer_is_no_failure(postgresql: DatabaseServ
     while await database.transact(lambda tables: tables.rows(running)) != [(1,)]:
         pass
     postgresql.kill()
-    with pytest.raises(CommitUnknown, match="may have done it"):
+    with pytest.raises(CommitUnknown, match="may have succeeded"):
         await committing
     await postgresql.start()
     await database.close()
@@ -235,7 +235,7 @@ async def test_a_failure_that_the_work_has_swallowed_is_told(postgresql: Databas
         except Exception:
             return
 
-    with pytest.raises(RuntimeError, match="one of its statements had failed"):
+    with pytest.raises(RuntimeError, match="one of its statements failed"):
         await database.transact(swallow)
     await database.close()
 
@@ -245,7 +245,7 @@ async def test_a_url_that_is_wrong_is_told_at_once(server: DatabaseServer) -> No
     with pytest.raises(rpcfw.RpcError, match=r"nothing.*(does not exist|Unknown database).*create"):
         await names(database)
     await database.close()
-    with pytest.raises(ValueError, match="oracle:// is no database"):
+    with pytest.raises(ValueError, match="oracle:// is not a supported database"):
         database_at("oracle://host/shop")
 
 

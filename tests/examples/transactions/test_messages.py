@@ -135,7 +135,7 @@ async def test_a_transaction_that_comes_after_the_broker_has_asked_is_refused(
         await pair.broker.settle(message.id, await pair.a.check(message.id))
 
     monkeypatch.setattr(pair.broker, "prepare", prepare_and_ask)
-    with pytest.raises(rpcfw.RpcError, match="it took too long"):
+    with pytest.raises(rpcfw.RpcError, match="the transaction took too long"):
         await pair.a.transact_with(Greeting("too late"), fail)
     assert await pair.broker.undelivered() == []
 

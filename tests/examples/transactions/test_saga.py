@@ -64,7 +64,7 @@ def test_a_compensation_in_trouble_does_not_hold_up_the_others() -> None:
 
 
 def test_a_step_is_either_compensated_or_retried() -> None:
-    with pytest.raises(ValueError, match="leave one of the two out"):
+    with pytest.raises(ValueError, match="set only one of"):
         saga(compensate="give_back", retriable=True)
 
 

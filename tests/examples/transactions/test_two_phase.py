@@ -186,11 +186,11 @@ async def test_a_record_is_redone_once_and_only_as_it_was_prepared(tmp_path: Pat
         assert other.write("first", add, instead_of="1") == [("x", 4)]
         assert not mine.prepare("first")
         tables.run("DELETE FROM t")
-        with pytest.raises(RuntimeError, match="another effect"):
+        with pytest.raises(RuntimeError, match="a different effect"):
             other.end(commit=True)
 
     await database.transact(play)
-    with pytest.raises(TypeError, match="as text"):
+    with pytest.raises(TypeError, match="to text"):
         await database.transact(
             lambda tables: Redo(tables, "b", "1").write("first", lambda tables: tables.add("t", a=b"bytes"))
         )

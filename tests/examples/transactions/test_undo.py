@@ -85,7 +85,7 @@ async def test_rows_that_somebody_else_has_changed_are_not_overwritten() -> None
         recorder.run("UPDATE people SET age = age + 2")
         undo.write(tables, "at-1", "a", recorder.changes)
         tables.run("UPDATE people SET age = 18 WHERE name = 'ben'")
-        assert undo.undo(tables, "at-1").startswith('people ["ben"] was changed by somebody else')
+        assert undo.undo(tables, "at-1").startswith('people ["ben"] was changed by another writer')
         assert tables.rows("SELECT * FROM people") == [("ada", 43), ("ben", 18)]
         tables.run("UPDATE people SET age = 2 WHERE name = 'ben'")  # as it was before
         assert undo.undo(tables, "at-1") == ""
@@ -97,24 +97,24 @@ async def test_rows_that_somebody_else_has_changed_are_not_overwritten() -> None
 
 
 REFUSED = {
-    "REPLACE INTO people VALUES ('ada', 1)": "begins with none of SELECT, INSERT, UPDATE, DELETE",
+    "REPLACE INTO people VALUES ('ada', 1)": "does not start with one of SELECT, INSERT, UPDATE, DELETE",
     "INSERT OR REPLACE INTO people VALUES ('ada', 1)": "UPDATE the row or, if there is none, INSERT it",
     "INSERT INTO people VALUES ('ada', 1) ON CONFLICT (name) DO UPDATE SET age = 1": "Use ON CONFLICT DO NOTHING",
     "INSERT INTO people SELECT text, 1 FROM notes": "it has no VALUES",
-    "INSERT INTO people (age) VALUES (1)": "Give each new row its key",
-    "INSERT INTO people VALUES (hex(randomblob(8)), 1)": "Give new rows their keys as values",
-    "INSERT INTO people VALUES ('ada')": "Give each column its value",
+    "INSERT INTO people (age) VALUES (1)": "Provide the key of each new row",
+    "INSERT INTO people VALUES (hex(randomblob(8)), 1)": "Pass the keys of new rows as values",
+    "INSERT INTO people VALUES ('ada')": "Provide one value per column",
     "UPDATE people SET name = 'ben'": "it sets name",
     "UPDATE things SET rowid = 7": "it sets rowid",
-    "UPDATE things SET a = 1 WHERE random() > 0": "finds other rows each time",
+    "UPDATE things SET a = 1 WHERE random() > 0": "is not deterministic",
     "UPDATE people SET age = 1 FROM things WHERE place = name": "SELECT what it needs from other tables first",
     "UPDATE notes SET text = 'x'": "notes has no primary key",
     "DELETE FROM people RETURNING age": "it has RETURNING",
     "DELETE FROM people; DELETE FROM things": "Run them one by one",
     "WITH one AS (SELECT 1) DELETE FROM people": "it has WITH",
     "DELETE FROM people WHERE (": "cannot be parsed",
-    "DELETE FROM watched": "the trigger spy may change further rows",
-    "SELECT 1": "Call `rows` with it",
+    "DELETE FROM watched": "the trigger spy may change other rows",
+    "SELECT 1": "Use `rows` instead",
 }
 """Statements, and what is said of them."""
 
@@ -130,7 +130,7 @@ async def test_what_cannot_be_undone_is_refused_with_a_way_out() -> None:
             assert why in str(refused.value)
             tables.run("ROLLBACK TO SAVEPOINT one")
         assert Recorder(tables).rows("WITH one AS (SELECT 1 AS a) SELECT a FROM one") == [(1,)]
-        with pytest.raises(Unsupported, match="Call `run` with it"):
+        with pytest.raises(Unsupported, match="Use `run` instead"):
             Recorder(tables).rows("DELETE FROM people")
         with pytest.raises(Unsupported, match="it has a join"):
             Recorder(tables).rows("SELECT * FROM people, things FOR UPDATE")

@@ -134,7 +134,7 @@ async def test_a_rollback_that_has_overtaken_its_call_is_repeated(
         branch = Branch(database)
         calling = asyncio.create_task(branch.call(slow))
         await begun.wait()
-        with pytest.raises(rpcfw.RpcError, match="has had a lock") as locked:
+        with pytest.raises(rpcfw.RpcError, match="has held a lock") as locked:
             await branch.told("rollback")
         assert locked.value.code is rpcfw.Code.DEADLINE_EXCEEDED  # so the coordinator tells it again
         may_end.set()
@@ -181,7 +181,7 @@ async def test_work_that_has_swallowed_a_failure_is_not_prepared(postgresql: Pos
             with contextlib.suppress(Exception):
                 tables.run("UPDATE nothing SET a = 1")
 
-        with pytest.raises(RuntimeError, match="one of its statements had failed"):
+        with pytest.raises(RuntimeError, match="one of its statements failed"):
             await Branch(database).call(swallow)
         assert await pieces(database) == 10
 
@@ -210,7 +210,7 @@ async def test_postgresql_as_it_comes_is_told_what_it_needs(unprepared: Postgres
 async def test_names_that_xa_does_not_take_are_refused(tmp_path: Path) -> None:
     async with stocked(str(tmp_path / "db")) as database:
         for gid in "xa-" + 62 * "a", "xa-é":
-            with pytest.raises(rpcfw.RpcError, match="64 characters of ASCII"):
+            with pytest.raises(rpcfw.RpcError, match="64 ASCII characters"):
                 await Branch(database, gid).call()
 
 
