@@ -52,8 +52,8 @@ def identified(scheme: str) -> rpcfw.Middleware:
     """Return client middleware for methods that start a transaction and declare `OutcomeUnknown`.
 
     If a call fails in a way that may have left the transaction committed, such as a timeout, the middleware raises
-    `OutcomeUnknown` with the gid. To know the gid in advance, set it yourself: ``rpcfw.with_options(stub, metadata={ID:
-    new_gid(scheme)})``.
+    `OutcomeUnknown` with the gid. To know the gid in advance, set it yourself:
+    ``rpcfw.with_options(stub, metadata={ID: new_gid(scheme)})``.
     """
 
     def middleware(handler: rpcfw.Handler) -> rpcfw.Handler:

@@ -95,9 +95,8 @@ class Coordinator(contract.Coordinator):
 
     async def outcome(self, gid: str) -> Outcome:
         """See the contract."""
-        await self._active.post(
-            gid, State(gid, 1.0, outcome="aborted")
-        )  # no effect if the transaction has already started
+        # This has no effect if the transaction has already started.
+        await self._active.post(gid, State(gid, 1.0, outcome="aborted"))
         return (await self._active.until(gid, lambda state: state.outcome != "open")).outcome
 
     async def status(self, gid: str, until_over: bool = False) -> Status:

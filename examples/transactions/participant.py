@@ -115,9 +115,8 @@ class Participant(Branches):
             if epoch != self._latest:
                 held = resource.held.get(gid)
                 if held is None:
-                    await fenced.transact(
-                        lambda _: None
-                    )  # record the epoch even if the branch rejects the action
+                    # Record the epoch even if the branch rejects the action.
+                    await fenced.transact(lambda _: None)
                 else:  # a held transaction may block all others, so check the epoch inside it
                     await held.run(lambda tables: check(tables, epoch))
                 self._latest = epoch

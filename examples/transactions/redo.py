@@ -170,9 +170,8 @@ def in_doubt(tables: Tables, scheme: str) -> set[str]:
 
 def promises(tables: Tables, gid: str) -> list[int]:
     """Return `is_prepared` for each of a transaction's records, and lock them until the local transaction ends."""
-    tables.run(
-        "UPDATE redo_records SET gid = gid WHERE gid = ?", gid
-    )  # locks the rows on databases with concurrent writers
+    # The update locks the rows on databases with concurrent writers.
+    tables.run("UPDATE redo_records SET gid = gid WHERE gid = ?", gid)
     return [promise for (promise,) in tables.rows("SELECT is_prepared FROM redo_records WHERE gid = ?", gid)]
 
 

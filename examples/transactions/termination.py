@@ -105,9 +105,8 @@ class Termination(Peers):
         while True:
             try:
                 now = await self._database.transact(lambda tables: redo.in_doubt(tables, self._scheme))
-                await asyncio.gather(
-                    *map(self._check, sorted(now & before))
-                )  # newer transactions will probably finish on their own
+                # Newer transactions will probably finish on their own.
+                await asyncio.gather(*map(self._check, sorted(now & before)))
                 before = now
             except Exception:
                 _logger.exception("transactions in doubt cannot be read")

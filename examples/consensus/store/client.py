@@ -122,8 +122,8 @@ class Store:
             async for change in store.watch(prefix="config/"):
                 print(change.key, change.value)
 
-        The watch survives leader changes. It starts on the first iteration. To start it earlier, use ``async with
-        store.watch("a") as changes``.
+        The watch survives leader changes. It starts on the first iteration. To start it earlier, use
+        ``async with store.watch("a") as changes``.
 
         Args:
             after: report the changes after this revision. Defaults to the current revision.

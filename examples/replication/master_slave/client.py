@@ -24,8 +24,7 @@ def connect(servers: Collection[str]) -> rpcfw.Client:
 
     Calls that may have run are not retried.
     """
-    budget = RetryBudget(
-        reserve=math.inf
-    )  # a failover makes all calls retry, which the new master can handle
+    # A failover makes all calls retry, which the new master can handle.
+    budget = RetryBudget(reserve=math.inf)
     retry = Retry(attempts=100, max_wait_s=0.3, budget=budget)
     return rpcfw.connect(*servers, cluster=_CLUSTER, options=OPTIONS, retry=retry)

@@ -167,9 +167,8 @@ class _Calls(rpcfw.Observer):
 
     def _told(self, error: BaseException) -> str:
         kind = "" if isinstance(error, rpcfw.RpcError) else f"{type(error).__name__}: "
-        what, _, _ = f"{kind}{error}".replace(self._url, self._to).partition(
-            "; "
-        )  # drop the advice that follows the semicolon
+        # Drop the advice that follows the semicolon.
+        what, _, _ = f"{kind}{error}".replace(self._url, self._to).partition("; ")
         return _cut(what)
 
 

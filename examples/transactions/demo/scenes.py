@@ -145,9 +145,8 @@ class Scenes:
             scenes.append(await self._place(ORDER))
             after = self._shop.syncs()
             costs.append(None if before is None or after is None else after - before)
-        self.syncs = sorted(costs, key=lambda cost: cost or 0)[
-            ORDERS // 2
-        ]  # use the median, because one order may include a checkpoint
+        # Use the median, because one order may include a checkpoint.
+        self.syncs = sorted(costs, key=lambda cost: cost or 0)[ORDERS // 2]
         said = [event.text for event in scenes[-1].events if (event.who, event.kind) == ("customer", "reply")]
         if scenes[-1].told != "bought":
             raise ServerFailed(

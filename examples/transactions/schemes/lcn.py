@@ -46,9 +46,8 @@ class Lcn(TwoPhase, schema_name="lcn"):
         gid = action.gid
         async with _turn(resource, gid):
             if self.locks:
-                await _notify(
-                    resource, gid, commit=False
-                )  # close it so that the redo record can be committed first
+                # Close it so that the redo record can be committed first.
+                await _notify(resource, gid, commit=False)
                 result = await super().run(action, resource, work)
                 await _hold(resource, gid, lambda tables: (None, _redone(tables, gid)))
                 return result

@@ -93,9 +93,8 @@ class TwoPhase(Scheme, schema_name="two_phase"):
         since = now()
         owner = ""
         while True:
-            patience_s = (
-                PATIENCE_S if action.gid < owner else 3 * PATIENCE_S
-            )  # ensures one winner in a deadlock
+            # Ensures one winner in a deadlock.
+            patience_s = PATIENCE_S if action.gid < owner else 3 * PATIENCE_S
             loser = owner if now() - since > patience_s else ""
 
             def write(tables: Tables, loser: str = loser) -> Any:
@@ -174,9 +173,8 @@ class InDoubt:
         while True:
             try:
                 now = await self._find()
-                await asyncio.gather(
-                    *map(self._ask, sorted(now & before))
-                )  # newer transactions will probably finish on their own
+                # Newer transactions will probably finish on their own.
+                await asyncio.gather(*map(self._ask, sorted(now & before)))
                 before = now
             except Exception:
                 _logger.exception("records in doubt cannot be read")

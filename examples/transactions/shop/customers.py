@@ -26,9 +26,8 @@ class Told:
         """Query the outcome of each unknown order. Call this after all faults are repaired."""
         for number in sorted(self.unknown):
             shop = SHOPS[number.partition("-")[0]]
-            has_outcomes = hasattr(
-                shop.Orders, "outcome"
-            )  # only shops without a coordinator have this method
+            # Only shops without a coordinator have this method.
+            has_outcomes = hasattr(shop.Orders, "outcome")
             asked = orders.stub(shop.Orders) if has_outcomes else coordinator.stub(Coordinator)
             if await asked.outcome(number) == "committed":
                 self.bought.add(number)
