@@ -1,6 +1,6 @@
-"""rpcfw's own registry: `serve` runs one, and the URL ``rpcfw://host:port`` registers and finds services in it.
+"""The built-in service registry. Run one with `serve`, and use it through the URL `rpcfw://host:port`.
 
-Servers and clients only need the URL. `bind` and `lookup` give names to single servers, as in Java RMI.
+Servers and clients only need the URL. `bind` and `lookup` give a name to an individual server, as in Java RMI.
 """
 
 from rpcfw.naming.interface import NameService

@@ -1,4 +1,4 @@
-"""Parses the URLs of rpcfw's own registry: ``rpcfw://host:port,host:port/name?timeout_s=5``."""
+"""Parses URLs of the built-in registry, such as `rpcfw://host:port,host:port/name?timeout_s=5`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,10 @@ _OPTIONS = _TLS | {"tls", "timeout_s"}
 
 
 def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
-    """The endpoints in a URL, the name in its path, and the timeout in seconds.
-
-    Raises ValueError that names what is wrong.
-    """
+    """Return the endpoints, the name in the path, and the timeout in seconds. Raises `ValueError` for a bad URL."""
     parts, options = split_options(url, "rpcfw", _OPTIONS)
     if "@" in parts.netloc:
-        raise ValueError("a registry's URL takes no user: it is protected by TLS (ca, cert, key)")
+        raise ValueError("a registry URL cannot contain a user name; authenticate with TLS (ca, cert, key)")
     if options.get("tls", "1") not in ("0", "1"):
         raise ValueError(f"{url!r}: tls={options['tls']!r} must be 1 or 0")
     labels = {name: options[name] for name in _TLS if name in options}
@@ -36,7 +33,7 @@ def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
 
 
 def url_of(address: str) -> str:
-    """The URL of the registry at an address, for messages."""
+    """Return the registry URL for an address, for use in messages."""
     scheme, _, where = address.partition("://")
     return f"rpcfw://{where}{'?tls=1' if scheme == 'tls' else ''}"
 

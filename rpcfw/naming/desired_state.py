@@ -1,7 +1,7 @@
-"""The registrations and names that this process wants its registries to keep.
+"""The registrations and names that this process should have in its registries.
 
-Each change has a number, which registries confirm. `replica` sends the state to a registry. A request replaces the
-whole content of a lease, so the state is split into shards with one lease each, and a change sends only its own shard.
+Each change has a sequence number, which registries confirm. `replica` sends the state to a registry. A request replaces
+the whole content of a lease, so the state is split into shards with one lease each, and a change only sends its shard.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ SHARD_SIZE = 16
 
 @dataclasses.dataclass(slots=True, eq=False)
 class DesiredEntry:
-    """One ``register`` or ``bind`` block.
+    """One `register` or `bind` block.
 
     Attributes:
         registration: the server to register, or to bind `name` to.
-        name: the name of a binding; empty for a registration.
+        name: the name of a binding, or empty for a registration.
         replace: whether the name may be taken from another process.
-        number: the number of the change that added it.
-        lost: how another process took the name; empty while it is bound.
+        number: the number of the change that added this entry.
+        lost: the reason why the name was lost, or empty while it is bound.
     """
 
     registration: Registration
@@ -37,7 +37,7 @@ class DesiredEntry:
 
     @property
     def what(self) -> tuple[bool, str]:
-        """Identifies it in refusals: whether it is a name, and the name or the key of the registration."""
+        """The entry's key in refusals: whether it is a name, and the name or registration key."""
         return bool(self.name), self.name or self.registration.key
 
 
@@ -95,7 +95,9 @@ class DesiredState:
         stack = shard.held[entry.what]
         if entry.name and stack:
             if not entry.replace:
-                message = f"{entry.name!r} is already bound by this process; rebind it, or take another name"
+                message = (
+                    f"{entry.name!r} is already bound by this process; use rebind or choose another name"
+                )
                 raise RpcError(Code.ALREADY_EXISTS, message, executed=False)
             stack.pop().lost = f"{entry.name!r} was rebound by this process"
         stack.append(entry)
@@ -103,7 +105,7 @@ class DesiredState:
         entry.number = self.number
 
     def drop(self, entry: DesiredEntry) -> bool:
-        """Remove a block. True when the desired state has changed by it."""
+        """Remove a block and return whether the desired state changed."""
         shard = self._shard_of.get(entry.what)
         if shard is None or entry not in (stack := shard.held[entry.what]):
             return False

@@ -20,10 +20,10 @@ class Lease:
     declared: dict[str, tuple[str, Registration]] = dataclasses.field(default_factory=dict)
     claims: dict[str, Claim] = dataclasses.field(default_factory=dict)
     lost: dict[str, tuple[int, str]] = dataclasses.field(default_factory=dict)
-    """Names that others have taken from it: the number of the claim, and a message that says how."""
+    """Names taken by other processes, with the claim number and the reason."""
 
     def refusals(self) -> list[Refusal]:
-        """One refusal for each name in `lost`."""
+        """Return a refusal for each name in `lost`."""
         return [lost_name(name, message) for name, (_, message) in self.lost.items()]
 
 
@@ -47,5 +47,5 @@ class NameEntry:
 
 
 def lost_name(name: str, message: str) -> Refusal:
-    """The refusal for a name that another process has taken."""
+    """Return the refusal for a name that another process has taken."""
     return Refusal(name, True, Code.ABORTED, message)

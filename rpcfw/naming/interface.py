@@ -1,7 +1,7 @@
-"""The service of rpcfw's own registry, `NameService`, and its messages.
+"""The `NameService` interface of the built-in registry, and its messages.
 
-Any rpcfw client can call it. The registry grants leases to servers, and binds each name to one server, like the
-registries of Jini and Java RMI. The classes here are part of the protocol: their names and fields must not change.
+Any rpcfw client can call it. The registry grants leases to servers and binds each name to one server, like the
+registries of Jini and Java RMI. These classes are part of the protocol, so their names and fields must not change.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rpcfw._core.interface import idempotent, service
 REGISTRY = "rpcfw.Registry"
 DEFAULT_PORT = 7400
 LEASE_S = 10.0
-"""How long a registration remains after its server has died, by default."""
+"""The default time for which a registration remains after its server has died."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -23,8 +23,8 @@ class Terms:
     """The first message of a session.
 
     Attributes:
-        run: identifies this run of the registry. A new run has lost all registrations.
-        lease_s: length of a lease.
+        run: an ID that changes when the registry restarts and loses its registrations.
+        lease_s: the lease duration in seconds.
     """
 
     run: str
@@ -50,13 +50,13 @@ class Claim:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refusal:
-    """A registration or name that the registry does not keep.
+    """A registration or name that the registry rejected.
 
     Attributes:
-        what: the key of the registration, or the name.
-        is_name: whether it is a name.
-        code: the reason, as a number of `Code`.
-        message: the reason as a sentence.
+        what: the registration key or the name.
+        is_name: whether `what` is a name.
+        code: the numeric value of the error `Code`.
+        message: the error message.
     """
 
     what: str
@@ -67,7 +67,7 @@ class Refusal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Granted:
-    """A lease of `lease_s` seconds was granted or renewed for everything except what is in `refused`."""
+    """Confirms a lease of `lease_s` seconds for all registrations and names except those in `refused`."""
 
     lease_s: float
     refused: list[Refusal] = dataclasses.field(default_factory=list)
@@ -79,8 +79,8 @@ class Listed:
 
     Attributes:
         address: the server's address.
-        registration: in the form of `Registration.to_json`.
-        put_at: when it was made, in seconds of the registry's clock.
+        registration: the registration, as returned by `Registration.to_json`.
+        put_at: the time of registration, in seconds on the registry's clock.
     """
 
     address: str
@@ -93,11 +93,12 @@ class Snapshot:
     """All registrations of a service.
 
     Attributes:
-        revision: changes with the registrations, within one run of the registry.
+        revision: a number that changes whenever the registrations change. It is valid until the registry restarts.
         now: the time on the registry's clock.
-        settling_s: above 0 after a restart of the registry: for this number of seconds the list may be incomplete.
-        registrations: None if the client has this revision already.
-        is_alone: the registry has lost contact with the other members of a replicated registry, so its data may be old.
+        settling_s: the remaining seconds during which the list may be incomplete after a registry restart.
+        registrations: the registrations, or None if the client already has this revision.
+        is_alone: whether this member of a replicated registry has lost contact with the others, so its data may be
+            stale.
     """
 
     revision: int
@@ -109,7 +110,7 @@ class Snapshot:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bound:
-    """A name and the server it is bound to; `age_s` is the number of seconds since then."""
+    """A name and the server it is bound to. `age_s` is the age of the binding in seconds."""
 
     name: str
     registration: str
@@ -118,7 +119,10 @@ class Bound:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of `find`. None when the name is not bound, or while `settling_s` is above 0 perhaps not yet."""
+    """The result of `find`.
+
+    `bound` is None if the name is not bound; it may still appear if `settling_s` is above 0.
+    """
 
     bound: Bound | None
     settling_s: float
@@ -126,49 +130,51 @@ class Answer:
 
 @service(REGISTRY)
 class NameService(Protocol):
-    """Keeps the registrations of services and the names of single servers while their leases are renewed."""
+    """The RPC interface of the built-in registry. It stores registrations and names while their leases are renewed."""
 
     def session(self) -> AsyncIterator[Terms]:
-        """Send the terms once, and keep the stream open. It ends when the registry shuts down."""
+        """Yield the session terms once, then keep the stream open until the registry shuts down."""
         ...
 
     @idempotent
     async def register(
         self, lease: str, number: int, registrations: list[str], names: list[Claim]
     ) -> Granted:
-        """Keep exactly these registrations and names under a lease, and remove all others that it had.
+        """Replace all registrations and names under a lease.
 
         Args:
-            lease: the lease's ID, which nobody else can guess. An unknown lease is created.
-            number: grows with each change, so that a delayed request is refused (ABORTED).
-            registrations: in the form of `Registration.to_json`. Each replaces another process's registration of the
-                same endpoint.
+            lease: the lease ID, which must be unguessable. The lease is created if it does not exist.
+            number: a sequence number that increases with each change, used to reject delayed requests.
+            registrations: the registrations, as returned by `Registration.to_json`. Each one replaces another process's
+                registration of the same endpoint.
             names: the names to bind.
 
-        RESOURCE_EXHAUSTED at a limit; INVALID_ARGUMENT for an invalid registration or name.
+        Raises:
+            RpcError: with code ABORTED for a delayed request, RESOURCE_EXHAUSTED if a limit is reached, or
+                INVALID_ARGUMENT for an invalid registration or name.
         """
         ...
 
     @idempotent
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """Renew a lease. None when the registry does not know it with this number: register again."""
+        """Renew a lease. Returns None if the lease or number is unknown, in which case you must register again."""
         ...
 
     @idempotent
     async def withdraw(self, lease: str, number: int) -> None:
-        """Remove everything under a lease."""
+        """Remove all registrations and names under a lease."""
         ...
 
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:
-        """All registrations of a service, at once and again after each change. Several changes may come as one.
+        """Yield all registrations of a service, immediately and after each change. Changes may be combined.
 
-        A client that resumes gives the run and the revision it knows, and does not get the same list again.
+        To resume a watch without receiving the same list again, pass the last `run` and `revision` that you saw.
         """
         ...
 
     @idempotent
     async def services(self) -> list[str]:
-        """The names of all services that have registrations."""
+        """Return the names of all services that have registrations."""
         ...
 
     @idempotent
@@ -178,10 +184,10 @@ class NameService(Protocol):
 
     @idempotent
     async def names(self) -> list[Bound]:
-        """All names and their servers."""
+        """Return all bound names with their servers."""
         ...
 
     @idempotent
     async def unbind(self, name: str) -> bool:
-        """Remove a name, whichever process has bound it. False when it was not bound."""
+        """Remove a name, regardless of which process bound it. Returns False if it was not bound."""
         ...

@@ -15,16 +15,17 @@ MAX_LEASE_CHARACTERS = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RegistryLimits:
-    """Limits of a registry. It refuses more with RESOURCE_EXHAUSTED. A client is the address of a host.
+    """Resource limits for the built-in registry. Requests over a limit fail with RESOURCE_EXHAUSTED.
 
     Attributes:
-        max_registrations: registrations of all services together.
-        max_per_service: registrations of one service.
-        max_service_bytes: size of the registrations of one service, which are sent in one message.
-        max_names: bound names.
-        max_leases: processes that have registered something.
-        max_streams: open watches and sessions.
-        per_client: the share of each of these limits that one client may use, above 0 and at most 1.
+        max_registrations: the maximum number of registrations across all services.
+        max_per_service: the maximum number of registrations for one service.
+        max_service_bytes: the maximum total size of one service's registrations, which are sent in one message.
+        max_names: the maximum number of bound names.
+        max_leases: the maximum number of leases. A process uses one lease for every 16 registrations and names.
+        max_streams: the maximum number of open watches and sessions.
+        per_client: the fraction of `max_registrations`, `max_names`, `max_leases` and `max_streams` that one client may
+            use, above 0 and at most 1. Clients are identified by their host address.
     """
 
     max_registrations: int = 20_000
@@ -43,7 +44,7 @@ class RegistryLimits:
             raise ValueError(f"per_client={self.per_client!r} must be above 0 and at most 1")
 
     def share(self, most: int) -> int:
-        """The part of a limit that one client may use."""
+        """Return the part of a limit that one client may use."""
         return max(1, int(most * self.per_client))
 
 
@@ -51,7 +52,7 @@ Bounds = RegistryLimits  # the older name
 
 
 def check_words(what: str, words: Iterable[str], most: int) -> None:
-    """Refuse texts that are empty, too long or not printable. Raises RpcError INVALID_ARGUMENT."""
+    """Raise `RpcError` with INVALID_ARGUMENT if a string is empty, too long or not printable."""
     for word in words:
         if not 0 < len(word) <= most or not word.isprintable():
             raise RpcError(
@@ -61,7 +62,7 @@ def check_words(what: str, words: Iterable[str], most: int) -> None:
 
 
 def check_room(what: str, number: int, most: int) -> None:
-    """Refuse one more when the limit is reached. Raises RpcError RESOURCE_EXHAUSTED."""
+    """Raise `RpcError` with RESOURCE_EXHAUSTED if the limit has been reached."""
     if number >= most:
         raise RpcError(
             Code.RESOURCE_EXHAUSTED, f"this registry has {most:,} {what}, which is its limit", executed=False

@@ -1,8 +1,7 @@
-"""Names for single servers: `bind`, `rebind`, `unbind`, `lookup` and `names`, after ``java.rmi.Naming``.
+"""Names for individual servers: `bind`, `rebind`, `unbind`, `lookup` and `names`, modelled on `java.rmi.Naming`.
 
-A name stands for one service at one endpoint, while any number of servers may register a service. The name exists as
-long as the lease of the process that bound it. A stub from `lookup` stays with its server and does not follow a
-`rebind`.
+A name refers to one service at one endpoint, whereas any number of servers can register the same service. A name lasts
+as long as the lease of the process that bound it. A stub from `lookup` stays connected to its server after a `rebind`.
 """
 
 from __future__ import annotations
@@ -31,17 +30,19 @@ from rpcfw.transport import Transport
 
 S = TypeVar("S")
 
-_AGAIN_S = 0.25
-"""A registry that has just started is asked again after this time, in case the name is not bound yet."""
-_NEAR = 3
+_POLL_S = 0.25
+"""The polling interval while a registry has just started and may not know the name yet."""
+_MAX_SUGGESTIONS = 3
 
 
 class Binding:
-    """Binds a name to a server while the block runs. Draining the server unbinds it first.
+    """An async context manager that binds a name to a server. Create it with `bind` or `rebind`.
+
+    The name is unbound when the block exits, or when the server starts a graceful shutdown.
 
     Attributes:
-        name: the name that is bound.
-        registration: the server it is bound to; set when the block is entered.
+        name: the bound name.
+        registration: the server that the name refers to. It is set when the block is entered.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class Binding:
         advertise: str | Endpoint | None,
         replace: bool,
     ) -> None:
-        self._registry, self.name = _opened(url)
+        self._registry, self.name = _open_registry(url)
         self._target = target
         self._spec = spec_of(interface) if interface is not None else None
         self._advertise = advertise
@@ -63,7 +64,7 @@ class Binding:
 
     @property
     def lost(self) -> str:
-        """How another process took the name; empty while it is bound."""
+        """The reason why another process took or removed the name, or an empty string while it is bound."""
         return self._held.lost if self._held is not None else ""
 
     async def __aenter__(self) -> Self:
@@ -83,7 +84,7 @@ class Binding:
         await self.leave()
 
     async def leave(self) -> None:
-        """Unbind the name. May be called again; draining the server calls it first."""
+        """Unbind the name. This is safe to call more than once, and is called when the server starts draining."""
         stack, self._stack = self._stack, contextlib.AsyncExitStack()
         await stack.aclose()
 
@@ -91,14 +92,14 @@ class Binding:
         if not isinstance(self._target, Server):
             if self._spec is None:
                 raise ValueError(
-                    f"which service of {self._target}? give its interface: bind(url, endpoint, Orders)"
+                    f"an interface is required to bind {self._target}: bind(url, endpoint, Orders)"
                 )
             return Registration(self._spec.name, Endpoint.parse(self._target), self._spec.version)
         server = self._target
         if not server.endpoints:
-            raise ValueError(f"{server!r} is not serving yet: enter it first, and bind it inside its block")
+            raise ValueError(f"{server!r} is not serving yet; call bind inside its `async with` block")
         endpoint = Endpoint.parse(self._advertise) if self._advertise is not None else server.endpoint
-        spec = _chosen(server, self._spec)
+        spec = _select_service(server, self._spec)
         return Registration(spec.name, endpoint, spec.version, server.instance)
 
 
@@ -109,20 +110,25 @@ def bind(
     *,
     advertise: str | Endpoint | None = None,
 ) -> Binding:
-    """Bind a name to a server while the block runs.
-
-        async with rpcfw.serve(Shop()) as server, rpcfw.naming.bind("rpcfw://10.0.0.5:7400/orders", server):
-            await server.wait_closed()
+    """Bind a name to a server for the duration of an `async with` block.
 
     Args:
-        url: the registry's URL, with the name as its path.
-        target: a server, which must be serving when the block is entered, or the endpoint of one.
-        interface: which of its services; optional if the server has only one.
-        advertise: the endpoint for clients, if it differs from where the server listens.
+        url: the registry URL, with the name as its path.
+        target: a running server, or the endpoint of one.
+        interface: the service to bind. Optional if `target` is a server with only one service.
+        advertise: the endpoint that clients should use, if it differs from the one the server listens on.
 
     Raises:
-        ValueError: the URL has no registry or no name, or the server has several services and `interface` is missing.
-        RpcError: on entering. ALREADY_EXISTS when the name is bound; UNAVAILABLE when no registry can be reached.
+        ValueError: if the URL has no registry or no name, or if `interface` is required but missing.
+        RpcError: on entering the block, with code ALREADY_EXISTS if the name is already bound, or UNAVAILABLE if no
+            registry is reachable.
+
+    Example:
+        ```python
+        async with rpcfw.serve(Shop()) as server:
+            async with rpcfw.naming.bind("rpcfw://10.0.0.5:7400/orders", server):
+                await server.wait_closed()
+        ```
     """
     return Binding(url, target, interface, advertise, replace=False)
 
@@ -134,20 +140,31 @@ def rebind(
     *,
     advertise: str | Endpoint | None = None,
 ) -> Binding:
-    """Like `bind`, but takes the name from another process that has it. There, `Binding.lost` says so."""
+    """Bind a name to a server, replacing any existing binding.
+
+    This takes the same arguments as `bind`. The previous owner can detect the change through `Binding.lost`.
+    """
     return Binding(url, target, interface, advertise, replace=True)
 
 
 async def unbind(url: str) -> None:
-    """Remove a name, even if another process has bound it. Raises RpcError NOT_FOUND or UNAVAILABLE."""
-    registry, name = _opened(url)
+    """Remove a name, even if another process bound it.
+
+    Raises:
+        RpcError: with code NOT_FOUND if the name is not bound, or UNAVAILABLE if no registry is reachable.
+    """
+    registry, name = _open_registry(url)
     async with _closing(registry):
         if not any(await registry.ask(lambda asked: asked.unbind(name))):
             raise await _not_found(registry, name, 0.0)
 
 
 async def names(url: str) -> dict[str, Registration]:
-    """All names in a registry, with their servers. Raises RpcError UNAVAILABLE."""
+    """Return all names in a registry, with their servers.
+
+    Raises:
+        RpcError: with code UNAVAILABLE if no registry is reachable.
+    """
     registry = NamingRegistry.from_url(url)
     async with _closing(registry):
         return await _names(registry)
@@ -163,25 +180,28 @@ async def lookup(
     options: ConnectionOptions | None = None,
     transports: Mapping[str, Transport] | None = None,
 ) -> AsyncIterator[S]:
-    """A stub for the server that a name is bound to, typed as the interface. The block closes its client.
-
-        async with rpcfw.naming.lookup("rpcfw://10.0.0.5:7400/orders", Orders) as orders:
-            print(await orders.get(7))
+    """Look up a name and yield a stub for its server. The client is closed when the block exits.
 
     Args:
-        url: the registry's URL, with the name as its path.
-        interface: the interface of the service.
-        timeout_s: for unary calls; this and the following as for `rpcfw.connect`.
-        middleware: see there.
-        options: see there.
-        transports: see there; the connection to the registry uses them too.
+        url: the registry URL, with the name as its path.
+        interface: the service interface.
+        timeout_s: the default timeout for unary calls, in seconds.
+        middleware: the client middleware, as for `rpcfw.connect`.
+        options: the connection options, as for `rpcfw.connect`.
+        transports: the transports by URL scheme, used for both the server and the registry.
 
     Raises:
-        ValueError: the URL has no registry or no name.
-        RpcError: NOT_FOUND when the name is not bound, with similar names; FAILED_PRECONDITION when it is bound to
-            another service; UNAVAILABLE when no registry can be reached.
+        ValueError: if the URL has no registry or no name.
+        RpcError: with code NOT_FOUND if the name is not bound (the error lists similar names), FAILED_PRECONDITION if
+            it is bound to a different service, or UNAVAILABLE if no registry is reachable.
+
+    Example:
+        ```python
+        async with rpcfw.naming.lookup("rpcfw://10.0.0.5:7400/orders", Orders) as orders:
+            print(await orders.get(7))
+        ```
     """
-    registry, name = _opened(url, transports)
+    registry, name = _open_registry(url, transports)
     async with _closing(registry):
         found = await _find(registry, name, endpoints_of(url)[2])
     spec = spec_of(interface)
@@ -198,10 +218,10 @@ async def lookup(
         yield client.stub(interface)
 
 
-def _opened(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:
+def _open_registry(url: str, transports: Mapping[str, Transport] | None = None) -> tuple[NamingRegistry, str]:
     endpoints, name, timeout_s = endpoints_of(url)
     if not name:
-        raise ValueError(f"{url!r} lacks a name: write rpcfw://10.0.0.5:7400/orders")
+        raise ValueError(f"{url!r} has no name; expected a URL like rpcfw://10.0.0.5:7400/orders")
     try:
         check_words("name", [name], MAX_NAME)
     except RpcError as error:
@@ -218,7 +238,7 @@ async def _closing(registry: NamingRegistry) -> AsyncIterator[None]:
 
 
 async def _find(registry: NamingRegistry, name: str, timeout_s: float) -> Registration:
-    """The server of a name. If the registry has just started, wait until the name may have been bound again."""
+    """Return the server of a name. If the registry has just started, wait for the name to be bound again."""
     loop = asyncio.get_running_loop()
     ends_at = loop.time() + timeout_s
     while True:
@@ -227,16 +247,16 @@ async def _find(registry: NamingRegistry, name: str, timeout_s: float) -> Regist
         if found:
             return _read(min(found, key=lambda bound: bound.age_s))
         settling_s = max(answer.settling_s for answer in answers)
-        if not settling_s or loop.time() + _AGAIN_S >= ends_at:
+        if not settling_s or loop.time() + _POLL_S >= ends_at:
             raise await _not_found(registry, name, settling_s)
-        await asyncio.sleep(_AGAIN_S)
+        await asyncio.sleep(_POLL_S)
 
 
 async def _not_found(registry: NamingRegistry, name: str, settling_s: float) -> RpcError:
     there = await _names(registry)
     folded = {known.casefold(): known for known in there}
-    near = [folded[known] for known in difflib.get_close_matches(name.casefold(), folded, _NEAR)]
-    hint = f"; is it {', '.join(map(repr, near))}?" if near else ""
+    near = [folded[known] for known in difflib.get_close_matches(name.casefold(), folded, _MAX_SUGGESTIONS)]
+    hint = f"; did you mean {', '.join(map(repr, near))}?" if near else ""
     if not there:
         hint = "; there are no names"
     if settling_s:
@@ -261,13 +281,13 @@ def _read(bound: Bound) -> Registration:
         ) from None
 
 
-def _chosen(server: Server, spec: ServiceSpec | None) -> ServiceSpec:
+def _select_service(server: Server, spec: ServiceSpec | None) -> ServiceSpec:
     known = ", ".join(sorted(served.name for served in server.specs)) or "none"
     if spec is None:
         if len(server.specs) != 1:
-            raise ValueError(f"which service of {known}? give its interface: bind(url, server, Orders)")
+            raise ValueError(f"specify which service to bind ({known}): bind(url, server, Orders)")
         return server.specs[0]
     for served in server.specs:
         if served.name == spec.name:
             return served
-    raise ValueError(f"the server has no {spec.name}; it has {known}")
+    raise ValueError(f"the server does not serve {spec.name}; available services: {known}")

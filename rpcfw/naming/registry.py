@@ -1,7 +1,7 @@
-"""`NamingRegistry`, the client of rpcfw's own registry. It uses several registries as if they were one.
+"""`NamingRegistry`, the client of the built-in registry. It combines several registries into one.
 
-Servers register at all of them and clients merge what they say, so one may fail without effect. Whether the registries
-replicate among themselves, as those in `replicated` do, makes no difference here. Needs no library.
+Servers register with all of them and clients merge the results, so one registry can fail without any effect. This works
+the same whether or not the registries replicate among themselves (see `replicated`). It has no external dependencies.
 """
 
 from __future__ import annotations
@@ -49,20 +49,29 @@ _OPTIONS = ConnectionOptions(
 
 
 class NamingRegistry:
-    """Registers and finds services at one or more ``rpcfw registry``. One object serves one event loop.
+    """A client that registers and discovers services in one or more `rpcfw registry` servers.
 
-    Attributes:
-        problem: why no registry can be reached, or what one refuses, as a sentence; empty while everything works. One
-            unreachable registry among several is logged, and is no problem.
+    An instance must only be used on one event loop.
 
     Args:
-        registries: their endpoints.
-        timeout_s: how long `register` and queries wait for an answer, in seconds.
-        transports: by scheme; the standard ones by default.
-        rng: for jitter and the name of the lease.
+        registries: the endpoints of the registry servers.
+        timeout_s: the timeout for `register` and for queries, in seconds.
+        transports: the transports by URL scheme. Defaults to the built-in transports.
+        rng: the random generator for jitter and the lease ID.
+
+    Attributes:
+        problem: a description of the current error if no registry is reachable or one rejects a request, otherwise an
+            empty string. A single unreachable registry out of several is only logged.
 
     Raises:
-        ValueError: an endpoint cannot be used.
+        ValueError: if an endpoint is invalid.
+
+    Example:
+        ```python
+        registry = NamingRegistry(["tcp://10.0.0.5:7400", "tcp://10.0.0.6:7400"])
+        print(await registry.services())
+        await registry.close()
+        ```
     """
 
     def __init__(
@@ -102,15 +111,18 @@ class NamingRegistry:
 
     @classmethod
     def from_url(cls, url: str) -> NamingRegistry:
-        """Read ``rpcfw://host:port,host:port?timeout_s=5``.
+        """Create a registry client from a URL such as `rpcfw://host:port,host:port?timeout_s=5`.
 
-        ``tls=1``, ``ca``, ``cert`` and ``key``, ``hostname`` make it TLS. Raises ValueError that names what is wrong.
+        Any of the query parameters `tls=1`, `ca`, `cert`, `key` and `hostname` enables TLS.
+
+        Raises:
+            ValueError: if the URL is invalid.
         """
         endpoints, name, timeout_s = endpoints_of(url)
         if name:
             raise ValueError(
-                f"{url!r} is a name in a registry: connect to it with rpcfw.naming.lookup(url, Interface); "
-                "a registry's URL ends after the port"
+                f"{url!r} refers to a name, not a registry; connect to it with rpcfw.naming.lookup(url, Interface); "
+                "a registry URL has no path"
             )
         return cls(endpoints, timeout_s=timeout_s)
 
@@ -120,20 +132,27 @@ class NamingRegistry:
     # ------------------------------------------------------------------------------------------- as a Registry
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """See `Registry.register`. Entering waits for each registry that answers, and needs one."""
+        """Register a server for the duration of an `async with` block.
+
+        Entering the block waits for every responsive registry, and succeeds if at least one accepts the registration.
+        """
         return self._keep(DesiredEntry(registration))
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """See `Registry.watch`. Watchers of one service share one stream from each registry."""
+        """Yield the registrations of a service whenever they change. Watchers share one stream per registry."""
         return self._hub.watch(service)
 
     async def services(self) -> frozenset[str]:
-        """See `Registry.services`. Raises RpcError UNAVAILABLE when no registry answers."""
+        """Return the names of all registered services.
+
+        Raises:
+            RpcError: with code UNAVAILABLE if no registry responds.
+        """
         answers = await self.ask(lambda registry: registry.services())
         return frozenset(service for answer in answers for service in answer)
 
     async def close(self) -> None:
-        """See `Registry.close`. Removes what is registered from the registries that can be reached."""
+        """Remove this client's registrations from all reachable registries, and close the connections."""
         was_registered = bool(self._desired)
         self._hub.close()
         self._desired.clear()
@@ -151,20 +170,24 @@ class NamingRegistry:
     async def bind(
         self, name: str, registration: Registration, *, replace: bool = False
     ) -> AsyncIterator[DesiredEntry]:
-        """Bind a name to a server while the block runs.
+        """Bind a name to a server for the duration of an `async with` block.
 
-        The value of the block has an attribute `lost`: how another process took the name, empty while it is bound.
-        Raises RpcError ALREADY_EXISTS when the name is bound and `replace` is false.
+        The yielded object has a `lost` attribute, which gives the reason if another process takes the name.
+
+        Raises:
+            RpcError: with code ALREADY_EXISTS if the name is already bound and `replace` is false.
         """
         entry = DesiredEntry(registration, name, replace)
         async with self._keep(entry):
             yield entry
 
     async def ask(self, question: Callable[[NameService], Awaitable[T]]) -> list[T]:
-        """Ask all registries. Gives the answers that come within `SLOWER_S` of the first, one at least.
+        """Send a query to all registries and return their replies.
+
+        After the first reply, this waits at most 0.3 seconds for each further one.
 
         Raises:
-            RpcError: UNAVAILABLE when none answers.
+            RpcError: with code UNAVAILABLE if no registry responds.
         """
         self._check_open()
         replicas = [replica for replica in self._replicas if not replica.problem] or self._replicas
@@ -200,7 +223,7 @@ class NamingRegistry:
 
     @contextlib.asynccontextmanager
     async def _keep(self, entry: DesiredEntry) -> AsyncIterator[None]:
-        """Have the registries keep a registration or a name while the block runs."""
+        """Keep a registration or a name in the registries while the block runs."""
         self._check_open()
         try:
             bytes_of(entry.registration)
@@ -226,7 +249,10 @@ class NamingRegistry:
                 await self._until_confirmed()
 
     async def _until_kept(self, entry: DesiredEntry) -> None:
-        """Wait until one registry keeps it, and `SLOWER_S` longer for the others. Raises RpcError when none does."""
+        """Wait until one registry accepts the entry, then up to `SLOWER_S` for the others.
+
+        Raises `RpcError` if none does.
+        """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._timeout_s
         others_until = math.inf
@@ -249,7 +275,7 @@ class NamingRegistry:
 
     def _why_not_kept(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
         if self._hub.closed:
-            return f"{entry.what[1]} was not registered: the registry was closed meanwhile"
+            return f"{entry.what[1]} was not registered: the registry was closed"
         if refusals:
             return f"{entry.what[1]} is not registered: {refusals[0].message}"
         reasons = [
@@ -270,9 +296,7 @@ class NamingRegistry:
 
     def _check_open(self) -> None:
         if self._hub.closed:
-            raise RpcError(
-                Code.FAILED_PRECONDITION, "the registry is closed: use it before close, or open another"
-            )
+            raise RpcError(Code.FAILED_PRECONDITION, "the registry is closed; open a new one")
 
     def _desired_changed(self) -> None:
         for replica in self._replicas:
@@ -302,16 +326,16 @@ class NamingRegistry:
         settled_at: float,
         is_alone: bool,
     ) -> None:
-        """See `ReplicaObserver`."""
+        """Merge a snapshot received from one registry. Called by `RegistryReplica`."""
         alone_until = asyncio.get_running_loop().time() + replica.lease_s if is_alone else None
         self._services.update(replica.address, service, entries, settled_at, alone_until)
 
     def registry_restarted(self, replica: RegistryReplica) -> None:
-        """See `ReplicaObserver`."""
+        """Record that one registry has restarted. Called by `RegistryReplica`."""
         self._services.restarted(replica.address)
 
     def status_changed(self, replica: RegistryReplica) -> None:
-        """See `ReplicaObserver`."""
+        """Update `problem` after the status of one registry has changed. Called by `RegistryReplica`."""
         self._problems.report(replica.address, replica.problem or replica.fault)
         if all(replica.is_unavailable for replica in self._replicas):
             self.problem = "; ".join(replica.problem or replica.fault for replica in self._replicas)
@@ -324,7 +348,7 @@ class NamingRegistry:
         self._notifier.notify()
 
     def name_lost(self, refusal: Refusal) -> None:
-        """See `ReplicaObserver`."""
+        """Record that another process has taken a name. Called by `RegistryReplica`."""
         log.warning("%s", refusal.message)
         self._desired.lose((True, refusal.what), refusal.message)
         self._desired_changed()

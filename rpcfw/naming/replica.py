@@ -1,7 +1,7 @@
-"""A client's connection to one of its registries: a session, leases that it renews, and a watch for each service.
+"""A client's connection to one registry: a session, lease renewals, and one watch per service.
 
-The session shows whether the registry is there. As soon as one begins, the client registers everything again, so a
-restarted registry is complete at once. `registry` combines several replicas into one registry.
+The session detects whether the registry is available. Whenever a session starts, the client registers everything again,
+so a restarted registry is repopulated immediately. `registry` combines several replicas.
 """
 
 from __future__ import annotations
@@ -29,11 +29,14 @@ log = get_logger("rpcfw.registry")
 
 _MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
 _FIRST_PAUSE_S, _PAUSE_S = 0.1, 0.5
-"""Time before a new session, less up to half as jitter. The first is short: a call waits 2 s for its first server."""
+"""The delay before a new session, reduced by up to half for jitter.
+
+The first delay is short because a call only waits 2 s for its first server.
+"""
 
 
 class ReplicaObserver(Protocol):
-    """Is told what a replica learns. Its methods are called on the loop and must not block."""
+    """Receives events from a replica. The methods are called on the event loop and must not block."""
 
     def snapshot_received(
         self,
@@ -43,40 +46,39 @@ class ReplicaObserver(Protocol):
         settled_at: float,
         is_alone: bool,
     ) -> None:
-        """The registry has sent the registrations of a service; None when they have not changed. See `View.update`."""
+        """Handle the registrations of a service. `entries` is None if they are unchanged. See `View.update`."""
         ...
 
     def registry_restarted(self, replica: RegistryReplica) -> None:
-        """The registry was restarted and has lost what it knew."""
+        """Handle a restart of the registry, which has lost its data."""
         ...
 
     def status_changed(self, replica: RegistryReplica) -> None:
-        """One of the replica's attributes has changed."""
+        """Handle a change to one of the replica's attributes."""
         ...
 
     def name_lost(self, refusal: Refusal) -> None:
-        """A name that this process had bound is now bound by another."""
+        """Handle the loss of a name to another process."""
         ...
 
 
 class RegistryReplica:
-    """One registry.
+    """The connection to one registry.
 
     Args:
-        address: of its endpoint.
-        client: for this registry alone.
-        desired: what the registry should keep for this process.
-        observer: is told what is learned.
-        rng: for jitter.
+        address: the registry's address.
+        client: a client that is connected to this registry only.
+        desired: the registrations and names of this process.
+        observer: receives snapshots and status changes.
+        rng: the random generator for jitter.
 
     Attributes:
-        url: its address in messages, such as ``rpcfw://10.0.0.5:7400``.
-        is_up: a session is open.
-        problem: why no session is open; empty while one is, and before the first attempt has failed.
-        confirmed: the number of the desired state that the registry has; -1 when it has none.
-        refused: the parts of it that the registry does not keep.
-        lease_s: the length of the lease.
-        fault: why the registry does not do what it is asked although a session is open; empty when it does.
+        url: the registry URL for messages, such as `rpcfw://10.0.0.5:7400`.
+        is_up: whether a session is open.
+        problem: the reason why there is no session. Empty while one is open, and until the first attempt fails.
+        confirmed: the version of the desired state that the registry has confirmed, or -1.
+        refused: the registrations and names that the registry rejected.
+        lease_s: the lease duration in seconds.
     """
 
     def __init__(
@@ -97,12 +99,12 @@ class RegistryReplica:
         self.refused: dict[tuple[bool, str], Refusal] = {}
         self.lease_s = LEASE_S
         self._faults: dict[str, str] = {}
-        """By task: the name of a service for its watch, "registering" for the lease."""
+        """Error messages by task: the service name for a watch, or "registering" for the lease."""
         self._unavailable: set[str] = set()
-        """The tasks whose fault is that the registry is unavailable."""
+        """The tasks that failed because the registry is unavailable."""
         self._desired = desired
         self._accepted: dict[Shard, int] = {}
-        """The number of each shard that the registry has accepted last."""
+        """The latest version of each shard that the registry has accepted."""
         self._refusals: dict[Shard, list[Refusal]] = {}
         self._observer = observer
         self._rng = rng
@@ -115,19 +117,16 @@ class RegistryReplica:
 
     @property
     def fault(self) -> str:
-        """See the class."""
+        """The reason why requests fail although a session is open, or an empty string."""
         return next(iter(self._faults.values()), "")
 
     @property
     def is_unavailable(self) -> bool:
-        """Whether the client has to rely on another registry.
-
-        It cannot reach this one, or this one has lost the other members of a replicated registry.
-        """
+        """Whether this registry is unreachable or has lost contact with the other members of its cluster."""
         return bool(self.problem) or (bool(self._faults) and self._faults.keys() == self._unavailable)
 
     def describe(self, error: RpcError) -> str:
-        """A failed call to this registry as a sentence for users: which registry, why, and how to fix it."""
+        """Return a user-facing message for a failed call to this registry."""
         if error.origin is not Origin.CONNECTION or error.executed is not False:
             return f"the registry {self.url}: {error.message}"
         why = error.message
@@ -141,7 +140,7 @@ class RegistryReplica:
             self._session = self._task(self._keep_session(), f"rpcfw session with {self.address}")
 
     def desired_changed(self) -> None:
-        """Tell the registry soon: the desired state has changed."""
+        """Schedule sending the changed desired state to the registry."""
         self._desired_changed.set()
 
     def watch(self, service: str) -> None:
@@ -177,7 +176,7 @@ class RegistryReplica:
                         self._session_began(terms)
                 reason = f"the registry {self.url} is shutting down"
             except RpcError as error:
-                # From our own channel, or from the registry: do not trust it.
+                # The hint may come from the remote registry, so validate it.
                 hint = error.details.get("retry_after_s")
                 retry_after_s = min(hint, _MAX_RETRY_HINT_S) if isinstance(hint, float) and hint > 0 else 0.0
                 was_tried = error.origin is not Origin.CONNECTION or not retry_after_s
@@ -283,7 +282,7 @@ class RegistryReplica:
         number = self._desired.number
         shards = dict.fromkeys([*self._desired.changed_since(self.confirmed), *self._refusals])
         await _for_each(shards, self._register_shard)
-        if len(shards) > 1:  # a request may have overtaken the one that released its name or made room for it
+        if len(shards) > 1:  # a request may have overtaken the one that frees its name or quota
             await _for_each([*self._refusals], self._register_shard)
         self.confirmed = number
         self._report()
@@ -336,7 +335,7 @@ class RegistryReplica:
     def _report(self) -> None:
         refusals = [refusal for refusals in self._refusals.values() for refusal in refusals]
         self.refused = {(refusal.is_name, refusal.what): refusal for refusal in refusals}
-        # A name that is taken is an error for the caller of `bind`, not a fault of the registry. A full registry is.
+        # A name conflict is an error for the caller of `bind`. Only a full registry counts as a fault.
         full = [refusal.message for refusal in refusals if refusal.code == Code.RESOURCE_EXHAUSTED]
         self._set_fault("registering", f"the registry {self.url}: {full[0]}" if full else "")
         self._observer.status_changed(self)
@@ -376,5 +375,5 @@ async def _for_each(shards: Collection[Shard], send: Callable[[Shard], Coroutine
 
 
 def _plausible(time_s: float, *, at_least_s: float, default_s: float) -> float:
-    """A duration that a registry has sent, or the default when it makes no sense."""
+    """Return a duration received from a registry, or the default if it is out of range."""
     return time_s if at_least_s <= time_s <= _MAX_TIME_S else default_s

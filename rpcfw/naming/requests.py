@@ -1,7 +1,4 @@
-"""What all registries do with a request: find out the client, and validate what it wants to register.
-
-Nothing here has state.
-"""
+"""Stateless request handling that all registries share: identifying the client and validating its input."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ _PORT = re.compile(r":\d+(?= \(|$)")
 
 
 def client_of_call() -> str:
-    """The client of the current call: its host's address, and the subject of its certificate if it has one."""
+    """Identify the current caller by its host address and, if it has a certificate, the certificate's subject."""
     call = serving()
     return _PORT.sub("", call.peer, count=1) if call is not None else ""
 
@@ -35,14 +32,14 @@ def check_lease(lease_s: float) -> None:
 def checked(
     lease: str, registrations: Sequence[str], names: Sequence[Claim]
 ) -> list[tuple[str, Registration]]:
-    """Parse the registrations of a request; each is returned with its text. Raises RpcError if anything is invalid."""
+    """Validate a request and return its registrations as pairs of text and object. Raises `RpcError` if invalid."""
     check_words("lease", [lease], MAX_LEASE_CHARACTERS)
     check_words("name", [claim.name for claim in names], MAX_NAME)
     for what, given in (("registrations", registrations), ("names", names)):
         if len(given) > MAX_AT_ONCE:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{len(given):,} {what} under one lease are over {MAX_AT_ONCE:,}; use several leases",
+                f"{len(given):,} {what} under one lease exceed the limit of {MAX_AT_ONCE:,}; use several leases",
             )
     read = [(text, _read(text)) for text in registrations]
     for claim in names:
@@ -60,5 +57,5 @@ def _read(text: str) -> Registration:
 
 
 def bound(name: str, binding: NameEntry, now: float) -> Bound:
-    """A bound name as clients get it."""
+    """Convert a name entry to the `Bound` message for clients."""
     return Bound(name, binding.registration, now - binding.bound_at)

@@ -1,8 +1,8 @@
-"""`NameServer`, a registry of a single process: it serves a `LeaseTable` as `NameService`.
+"""`NameServer`, a single-process registry that serves a `LeaseTable` as `NameService`.
 
-It stores nothing on disk: after a restart, all running servers register again at once. Until one lease has passed after
-its start, it tells clients that its data may be incomplete, and they keep the servers they know. After the
-self-preservation mode of Eureka.
+It stores nothing on disk, because running servers register again immediately after a restart. For one lease duration
+after startup, it reports that its data may be incomplete, and clients keep the servers they already know. This is
+modelled on Eureka's self-preservation mode.
 """
 
 from __future__ import annotations
@@ -37,15 +37,25 @@ _PAUSE_S = 0.2
 
 
 class NameServer(NameService):
-    """The service of a registry. One object serves one event loop.
+    """The in-memory implementation of `NameService`. Use `serve` unless you need to run it in your own server.
+
+    An instance must only be used on one event loop.
 
     Args:
-        lease_s: how long a registration remains after its server has died, in seconds, from 0.1 to a day.
-        bounds: its limits.
-        settling_s: how long after its start its data may be incomplete; the length of a lease by default.
+        lease_s: how long a registration remains after its server has died, from 0.1 seconds to one day.
+        bounds: the registry's resource limits.
+        settling_s: how long after startup the data is reported as possibly incomplete. Defaults to `lease_s`.
 
     Attributes:
-        run: identifies this run; a restarted registry has another one.
+        run: a random ID that changes when the registry restarts.
+
+    Example:
+        ```python
+        registry = NameServer(lease_s=5)
+        async with rpcfw.serve(registry, listen="tcp://127.0.0.1:7400") as server:
+            server.before_drain(registry.end)
+            await server.wait_closed()
+        ```
     """
 
     def __init__(
@@ -73,63 +83,63 @@ class NameServer(NameService):
     async def register(
         self, lease: str, number: int, registrations: list[str], names: list[Claim]
     ) -> Granted:
-        """See `NameService.register`."""
+        """Replace all registrations and names under a lease; see `NameService.register`."""
         read = checked(lease, registrations, names)
         refused = self._table.register(self._begin(), client_of_call(), (lease, number), read, names)
         self._set_timer()
         return Granted(self._lease_s, refused)
 
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """See `NameService.renew`."""
+        """Renew a lease. Returns None if the lease or number is unknown."""
         refused = self._table.renew(self._begin(), lease, number)
         return Granted(self._lease_s, refused) if refused is not None else None
 
     async def withdraw(self, lease: str, number: int) -> None:
-        """See `NameService.withdraw`. The empty lease remains until it expires, so no delayed request revives it."""
+        """Remove everything under a lease. The empty lease is kept until it expires, to reject delayed requests."""
         await self.register(lease, number, [], [])
 
     # ------------------------------------------------------------------------------------------------ streams
 
     def session(self) -> AsyncIterator[Terms]:
-        """See `NameService.session`."""
+        """Yield the session terms once, then keep the stream open until the registry shuts down."""
         return self._streams.session(self._lease_s)
 
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:
-        """See `NameService.watch`."""
+        """Yield all registrations of a service, immediately and after each change."""
         return self._streams.watch(self._table, service, run, revision)
 
-    # ------------------------------------------------------------------------------------------------ asking
+    # ------------------------------------------------------------------------------------------------ queries
 
     async def services(self) -> list[str]:
-        """See `NameService.services`."""
+        """Return the names of all services that have registrations."""
         return self._table.services()
 
     async def find(self, name: str) -> Answer:
-        """See `NameService.find`."""
+        """Find the server that a name is bound to."""
         now = self._begin()
         binding = self._table.names.get(name)
         return Answer(bound(name, binding, now) if binding else None, self._left_s(now))
 
     async def names(self) -> list[Bound]:
-        """See `NameService.names`."""
+        """Return all bound names with their servers."""
         now = self._begin()
         return [bound(name, binding, now) for name, binding in sorted(self._table.names.items())]
 
     async def unbind(self, name: str) -> bool:
-        """See `NameService.unbind`."""
+        """Remove a name. Returns False if it was not bound."""
         return self._table.unbind(name)
 
-    # ------------------------------------------------------------------------------------------------ its life
+    # ------------------------------------------------------------------------------------------------ lifecycle
 
     async def end(self) -> None:
-        """End all streams, so that a drain does not wait for them. Clients keep what they know."""
+        """End all streams so that they do not delay a graceful shutdown. Clients keep their last known servers."""
         self._streams.end()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _begin(self) -> float:
-        """The loop's time. The first call starts the registry. Raises RuntimeError without a running loop."""
+        """Return the loop's time, starting the settling period on the first call. Requires a running loop."""
         now = asyncio.get_running_loop().time()
         if self._settled_at is None:
             self._settled_at = now + self._settling_s
@@ -168,21 +178,24 @@ def serve(
     grace_s: float = 10.0,
     transports: Mapping[str, Transport] | None = None,
 ) -> Server:
-    """A server that runs a registry while its block runs, like ``rpcfw registry``.
-
-        async with rpcfw.naming.serve("tcp://10.0.0.5:7400") as server:
-            await server.wait_closed()
+    """Create a server that runs the built-in registry, like `rpcfw registry`.
 
     Args:
-        listen: one endpoint or several.
+        listen: the endpoint or endpoints to listen on.
         lease_s: how long a registration remains after its server has died, in seconds.
-        bounds: its limits.
-        limits: limits of the server; by default, wide enough that `bounds` apply first.
-        grace_s: how long a drain waits for calls in progress; watches end at once.
-        transports: by scheme; the standard ones by default.
+        bounds: the registry's resource limits.
+        limits: the server's limits. The defaults are high enough that `bounds` is reached first.
+        grace_s: how long a graceful shutdown waits for calls in progress. Watches end immediately.
+        transports: the transports by URL scheme. Defaults to the built-in transports.
 
     Raises:
-        ValueError: an endpoint or the lease cannot be used.
+        ValueError: if an endpoint or `lease_s` is invalid.
+
+    Example:
+        ```python
+        async with rpcfw.naming.serve("tcp://10.0.0.5:7400") as server:
+            await server.wait_closed()
+        ```
     """
     service, bounds = NameServer(lease_s=lease_s, bounds=bounds), bounds or RegistryLimits()
     server = serve_service(

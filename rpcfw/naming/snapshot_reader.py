@@ -8,14 +8,14 @@ from rpcfw.registry.remote import EntryReader
 
 
 class SnapshotReader:
-    """Reads the snapshots of one service. Registrations it has read before are not parsed again.
+    """Parses the snapshots of one service, caching registrations that it has seen before.
 
     Args:
-        address: of the registry, for the log.
-        service: the name of the service.
+        address: the registry's address, for log messages.
+        service: the service name.
 
     Attributes:
-        revision: of the snapshot that was read last; -1 before the first.
+        revision: the revision of the last snapshot, or -1 before the first one.
     """
 
     def __init__(self, address: str, service: str) -> None:
@@ -25,7 +25,7 @@ class SnapshotReader:
         self._known: dict[str, Registration] = {}
 
     def read(self, snapshot: Snapshot, now: float) -> dict[str, tuple[Registration, float]] | None:
-        """By address: each registration, and when it was made on this loop's clock. None when nothing has changed."""
+        """Return each registration and its time on this loop's clock, by address, or None if nothing changed."""
         self.revision = snapshot.revision
         if snapshot.registrations is None:
             return None

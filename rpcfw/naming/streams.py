@@ -19,7 +19,7 @@ from rpcfw.naming.requests import client_of_call
 from rpcfw.naming.table import LeaseTable
 
 _GAP_S = 0.05
-"""The shortest time between two snapshots of one watch: when a hundred servers start at once, a few are enough."""
+"""The minimum interval between two snapshots of one watch, which batches bursts of registrations."""
 
 _END = ""
 """Sessions wait for a change of this key. No service has an empty name, so only `Streams.end` wakes them."""
@@ -27,7 +27,7 @@ _END = ""
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RegistryStatus:
-    """The state of the registry that each snapshot contains; see `Snapshot`."""
+    """The registry status that is included in every `Snapshot`."""
 
     now: float
     settling_s: float
@@ -38,12 +38,12 @@ class Streams:
     """All open sessions and watches of a registry.
 
     Args:
-        run: identifies this run of the registry.
-        bounds: limit the number of open streams.
-        status: gives the current state of the registry.
+        run: the ID of this run of the registry.
+        bounds: the limits on open streams.
+        status: returns the current registry status.
 
     Attributes:
-        ended: all streams have ended, and no more may be opened.
+        ended: whether `end` was called. No streams can be opened afterwards.
     """
 
     def __init__(self, run: str, bounds: RegistryLimits, status: Callable[[], RegistryStatus]) -> None:
@@ -80,7 +80,7 @@ class Streams:
                 await asyncio.sleep(_GAP_S)
 
     def wake(self, service: str) -> None:
-        """A service has changed."""
+        """Wake the watchers of a service that has changed."""
         self._notifier.notify(service)
 
     def refresh(self) -> None:
@@ -95,7 +95,7 @@ class Streams:
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[None]:
-        """Count one more stream of the calling client. Raises RpcError RESOURCE_EXHAUSTED, UNAVAILABLE after `end`."""
+        """Count a stream against the caller's limit. Raises `RpcError` at the limit or after `end`."""
         if self.ended:
             raise RpcError(
                 Code.UNAVAILABLE, "this registry is shutting down; use another one", executed=False

@@ -1,8 +1,8 @@
-"""The state of a registry: leases, the registrations and names under them, and a revision for each service.
+"""The state of a registry: leases, their registrations and names, and a revision for each service.
 
-A state machine without I/O: the time is passed in, and changes are reported by a callback. It enforces the limits for
-each client and for all. A registration belongs to the process that made it last, as in etcd and Redis, and a name to
-the process that bound it first.
+This is a state machine without I/O. The caller passes in the time, and changes are reported through a callback. It
+enforces the global and per-client limits. A registration belongs to the process that made it last, as in etcd and
+Redis. A name belongs to the process that bound it first.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class LeaseTable:
         self._lease_s = lease_s
         self._bounds = bounds
         self._changed = changed
-        self._leases: dict[str, Lease] = {}  # ordered by their ends, since all leases have the same length
+        self._leases: dict[str, Lease] = {}  # in expiry order, since all leases have the same duration
         self._by_service: dict[str, ServiceEntries] = {}
         self._names: dict[str, NameEntry] = {}
         self._revision = 0
@@ -45,12 +45,12 @@ class LeaseTable:
     # ------------------------------------------------------------------------------------------------ reading
 
     def revision(self, service: str) -> int:
-        """The revision of a service; 0 when nothing is registered for it."""
+        """Return the revision of a service, or 0 if it has no registrations."""
         of_service = self._by_service.get(service)
         return of_service.revision if of_service is not None else 0
 
     def listed(self, service: str) -> list[Listed]:
-        """All registrations of a service. Do not modify the list: it is shared."""
+        """Return all registrations of a service. The list is shared, so do not modify it."""
         of_service = self._by_service.get(service)
         if of_service is None:
             return []
@@ -59,7 +59,7 @@ class LeaseTable:
         return of_service.listed
 
     def services(self) -> list[str]:
-        """The services that have registrations, sorted."""
+        """Return the sorted names of the services that have registrations."""
         return sorted(self._by_service)
 
     @property
@@ -81,17 +81,17 @@ class LeaseTable:
         registrations: Sequence[tuple[str, Registration]],
         claims: Sequence[Claim],
     ) -> list[Refusal]:
-        """Keep exactly these registrations and names under a lease. Gives those that are refused.
+        """Replace the registrations and names under a lease, and return those that were rejected.
 
         Args:
-            now: the time.
+            now: the current time.
             client: the calling client.
-            request: the ID of the lease, and the number of this request.
-            registrations: each as text and parsed.
-            claims: the names; their registrations have been validated.
+            request: the lease ID and the sequence number of this request.
+            registrations: pairs of JSON text and parsed registration.
+            claims: the names to bind. Their registrations must already be validated.
 
         Raises:
-            RpcError: ABORTED when a later request for the lease has arrived; RESOURCE_EXHAUSTED at a limit.
+            RpcError: with code ABORTED if a later request has already arrived, or RESOURCE_EXHAUSTED at a limit.
         """
         lease = self._renewed(now, client, *request)
         wanted = {registration.key: (text, registration) for text, registration in registrations}
@@ -111,7 +111,7 @@ class LeaseTable:
         ]
 
     def renew(self, now: float, lease_id: str, number: int) -> list[Refusal] | None:
-        """Renew a lease. Gives the names it has lost, or None when this lease and number are not known."""
+        """Renew a lease and return the names it has lost, or None if the lease or number is unknown."""
         lease = self._leases.get(lease_id)
         if lease is None or lease.number != number:
             return None
@@ -125,7 +125,7 @@ class LeaseTable:
         return lease.refusals()
 
     def unbind(self, name: str) -> bool:
-        """Remove a name. False when it is not bound."""
+        """Remove a name. Returns False if it was not bound."""
         binding = self._names.get(name)
         if binding is None:
             return False
@@ -138,12 +138,12 @@ class LeaseTable:
             self._end(lease_id)
 
     def prolong(self, now: float) -> None:
-        """Start all leases again, because the registry could not read renewals for a while."""
+        """Restart all leases, because the registry was unable to read renewals for a while."""
         for lease in self._leases.values():
             lease.ends_at = now + self._lease_s
 
     def next_end(self) -> float:
-        """When the next lease expires; `math.inf` when there is none."""
+        """Return the time at which the next lease expires, or `math.inf`."""
         return next((lease.ends_at for lease in self._leases.values()), math.inf)
 
     def _end(self, lease_id: str) -> None:
@@ -173,7 +173,9 @@ class LeaseTable:
             self._leases_of[client] += 1
         elif number < lease.number:
             self._leases[lease_id] = lease
-            raise RpcError(Code.ABORTED, f"request {number} of a lease came after its request {lease.number}")
+            raise RpcError(
+                Code.ABORTED, f"request {number} is outdated; the lease is already at request {lease.number}"
+            )
         self._leases[lease_id] = lease
         lease.number, lease.ends_at = number, now + self._lease_s
         return lease
@@ -188,7 +190,7 @@ class LeaseTable:
         of_service = self._by_service.get(registration.service)
         entry = of_service.entries.get(key) if of_service is not None else None
         if before is not None and before[0] == text and entry is not None:
-            return None  # known already; a process that has taken it over meanwhile keeps it
+            return None  # unchanged; if another process has replaced it, that one keeps it
         why = self._no_room(lease, before is None, of_service, len(text), entry)
         if why:
             return Refusal(key, False, Code.RESOURCE_EXHAUSTED, why)
@@ -265,7 +267,7 @@ class LeaseTable:
         if lease.claims.get(name) == claim and binding is not None and binding.lease is lease:
             return None
         if binding is not None and binding.lease is not lease and not claim.replace:
-            message = f"{name!r} is already bound to {_shown(binding.registration)}; rebind it, or take another name"
+            message = f"{name!r} is already bound to {_shown(binding.registration)}; use rebind or choose another name"
             return Refusal(name, True, Code.ALREADY_EXISTS, message)
         share = self._bounds.share(self._bounds.max_names)
         if binding is None and len(self._names) >= self._bounds.max_names:

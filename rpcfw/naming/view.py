@@ -1,8 +1,7 @@
-"""Merges what several registries say about one service into one set of registrations.
+"""Merges the registrations that several registries report for one service.
 
-Servers register at every registry, so the result is the union. What an unreachable registry said last keeps counting
-until a reachable one has complete data, and so does what a registry knew before it restarted. Nothing here does I/O:
-the time is passed in.
+Servers register with every registry, so the result is the union. The last data of an unreachable or restarted registry
+stays valid until a reachable one has complete data. This module does no I/O; the caller passes in the time.
 """
 
 from __future__ import annotations
@@ -14,20 +13,20 @@ from collections.abc import Mapping
 from rpcfw.registry import Registration
 
 Entries = Mapping[str, tuple[Registration, float]]
-"""By address: a registration, and when it was made, in seconds of this loop's clock."""
+"""Each registration and its time on this loop's clock, by address."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Source:
-    """What one registry says."""
+    """The data from one registry."""
 
     entries: Entries = dataclasses.field(default_factory=dict)
     former: dict[str, tuple[Registration, float]] = dataclasses.field(default_factory=dict)
-    """Entries from before its restart that it has not repeated yet."""
+    """Entries from before the registry restarted that it has not reported again yet."""
     settled_at: float = math.inf
     is_up: bool = False
     trusted_until: float = math.inf
-    """While it is down: until when its entries count although another registry is up."""
+    """While the registry is down, the time until which its entries count even if another registry is up."""
 
 
 class View:
@@ -39,14 +38,14 @@ class View:
     def update(
         self, source: str, entries: Entries | None, settled_at: float, alone_until: float | None = None
     ) -> None:
-        """Take in a snapshot of one registry.
+        """Record a snapshot from one registry.
 
         Args:
-            source: the address of the registry.
-            entries: all registrations it has, or None when they have not changed.
-            settled_at: before this time its data may be incomplete.
-            alone_until: set when it has lost contact with the other members of a replicated registry. It then counts
-                until this time, like a registry that is down.
+            source: the registry's address.
+            entries: all of its registrations, or None if they are unchanged.
+            settled_at: the time until which its data may be incomplete.
+            alone_until: set if it has lost contact with the other members of a replicated registry. It is then treated
+                as down, and its entries count until this time.
         """
         state = self._sources.setdefault(source, _Source())
         if alone_until is None:
@@ -60,21 +59,21 @@ class View:
                 state.former.pop(address, None)
 
     def disconnected(self, source: str, trusted_until: float) -> None:
-        """A registry cannot be reached. Its entries count until `trusted_until`, or until another one is up."""
+        """Mark a registry as unreachable. Its entries count until `trusted_until`, or longer if no other one is up."""
         state = self._sources.setdefault(source, _Source())
         if state.is_up:
             state.is_up, state.trusted_until = False, trusted_until
 
     def restarted(self, source: str) -> None:
-        """A registry has restarted and knows nothing yet: keep what it said before."""
+        """Record that a registry has restarted empty, keeping its previous entries for now."""
         state = self._sources.setdefault(source, _Source())
         state.former.update(state.entries)
         state.entries = {}
 
     def merged(self, now: float) -> frozenset[Registration] | None:
-        """All registrations; None while no registry has complete data and none is known.
+        """Return all registrations, or None if there are none and no registry has complete data.
 
-        When two registries differ about one address, the newer registration counts.
+        If two registries disagree about an address, the newer registration is used.
         """
         for state in self._sources.values():
             if state.is_up and now >= state.settled_at:
@@ -93,7 +92,7 @@ class View:
         return frozenset(registration for registration, _ in found.values())
 
     def next_change(self, now: float) -> float:
-        """When `merged` may change without an update; `math.inf` when it will not."""
+        """Return the next time at which `merged` can change without an update, or `math.inf`."""
         times = [state.settled_at for state in self._sources.values() if state.is_up]
         times += [state.trusted_until for state in self._sources.values() if not state.is_up]
         return min((time for time in times if time > now), default=math.inf)

@@ -1,6 +1,6 @@
-"""The services that a `NamingRegistry` watches: what its registries say of each, merged and published.
+"""Merges and publishes the registrations of the services that a `NamingRegistry` watches.
 
-Nothing here talks to a registry; `replica` does.
+Communication with the registries is in `replica`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class WatchedServices:
         self._services: dict[str, _WatchedService] = {}
 
     def add(self, service: str) -> None:
-        """Begin with a service, of which nothing is known yet."""
+        """Start tracking a service."""
         self._services[service] = _WatchedService()
 
     def remove(self, service: str) -> None:
@@ -54,25 +54,25 @@ class WatchedServices:
         settled_at: float,
         alone_until: float | None = None,
     ) -> None:
-        """Take in a snapshot; see `View.update`."""
+        """Record a snapshot; see `View.update`."""
         watched = self._services.get(service)
         if watched is not None:
             watched.view.update(registry, entries, settled_at, alone_until)
             self._publish(service)
 
     def restarted(self, registry: str) -> None:
-        """A registry has restarted; see `View.restarted`."""
+        """Record that a registry has restarted; see `View.restarted`."""
         for watched in self._services.values():
             watched.view.restarted(registry)
 
     def disconnected(self, registry: str, trusted_until: float) -> None:
-        """A registry cannot be reached; see `View.disconnected`."""
+        """Mark a registry as unreachable; see `View.disconnected`."""
         for service, watched in self._services.items():
             watched.view.disconnected(registry, trusted_until)
             self._publish(service)
 
     def _publish(self, service: str) -> None:
-        """Publish what is known of a service, and again when time alone changes it."""
+        """Publish the registrations of a service, and schedule an update for when they next expire or settle."""
         watched = self._services.get(service)
         if watched is None:
             return

@@ -1,6 +1,6 @@
-"""Raft for services of your own: a state machine that several servers keep alike, whichever of them crash.
+"""Raft consensus: replicate a state machine across several servers, so that it survives the loss of a minority.
 
-`Member` is what a service uses. Below it `core` is the protocol without I/O, `journal` what a node keeps on its disk.
+Applications use `Member`. The `core` package implements the protocol without I/O, and `journal` persists its state.
 """
 
 from rpcfw.raft.backup import restore, salvage

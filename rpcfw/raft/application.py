@@ -1,6 +1,6 @@
-"""Applies committed entries to the state machine of one member, and wakes the calls that wait for them.
+"""Applies committed entries to a member's state machine and wakes the calls that wait for them.
 
-A long log is applied in turns of the loop, so that a member which starts with one answers the others meanwhile.
+A long log is applied over several event loop iterations, so that the member keeps responding while it catches up.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ _APPLIED_AT_ONCE = 500
 
 
 class Application:
-    """A state machine that follows the log.
+    """Applies the committed log to a state machine.
 
     Args:
-        node: says who leads.
-        machine: the user's.
-        options: bounds on waiting calls.
-        on_applied: is called when entries have been applied.
-        fail: is given a fatal error.
+        node: the Raft node, used to find the current leader.
+        machine: the user's state machine.
+        options: limits on pending proposals.
+        on_applied: called after entries have been applied.
+        fail: called with a fatal error.
 
     Attributes:
-        applied: the last entry that the machine has applied.
-        applied_bytes: what was applied in this life; what compacts the log counts from here.
-        proposals: calls that wait for a command.
-        reads: calls that wait to read the machine.
+        applied: index of the last applied entry.
+        applied_bytes: bytes applied since the process started, used to trigger log compaction.
+        proposals: calls that wait for a command to be applied.
+        reads: calls that wait to read the state machine.
     """
 
     def __init__(
@@ -54,20 +54,20 @@ class Application:
         self._machine = machine
         self._on_applied = on_applied
         self._fail = fail
-        self._context = contextvars.copy_context()  # not that of a call being served
+        self._context = contextvars.copy_context()  # do not inherit the context of a request
         self._backlog: deque[Entry] = deque()
         self._turn: asyncio.Handle | None = None
 
     def load(self, snapshot: Snapshot, state: bytes) -> None:
-        """Go on from a snapshot of the leader."""
+        """Replace the state with a snapshot received from the leader."""
         self._backlog.clear()
         self._machine.load(state)
         self.applied = snapshot.index
-        self.proposals.give_up(f"{self._node.id} was given a snapshot", last_index=self.applied)
+        self.proposals.give_up(f"{self._node.id} received a snapshot", last_index=self.applied)
         self.reads.on_applied(self.applied)
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Apply entries that are committed, or begin to."""
+        """Apply committed entries, or schedule them if there are many."""
         if self._backlog or len(entries) > _APPLIED_AT_ONCE:
             self._backlog += entries
             self._apply_soon()
@@ -75,11 +75,11 @@ class Application:
             self._apply(entries)
 
     def answer(self, read: ReadIndex) -> None:
-        """The node has answered a read."""
+        """Pass the node's result for a read to the waiting caller."""
         self.reads.answer(read, self.applied, self._node.leader)
 
     def stop(self, why: str) -> None:
-        """Apply nothing more, and tell all who wait."""
+        """Stop applying entries and fail all waiting calls."""
         if self._turn is not None:
             self._turn.cancel()
         self.proposals.give_up(why)
@@ -115,8 +115,8 @@ class Application:
                 except (MemoryError, UnknownCommand):
                     raise
                 except StopIteration as error:
-                    failure = RuntimeError(f"apply raised {error!r}")  # no future takes that one
-                except Exception as error:  # the same at every member: it is the command's outcome
+                    failure = RuntimeError(f"apply raised {error!r}")  # futures reject StopIteration
+                except Exception as error:  # deterministic, so it is the command's outcome on every member
                     failure = error
             if waiting:
                 proposals.settle(entry, result, failure, leader)

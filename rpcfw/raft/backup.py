@@ -1,4 +1,4 @@
-"""A new cluster with the state of another one: from a backup, or from what was left when a majority was lost."""
+"""Creates a new cluster from a backup, or from a surviving member after the majority was lost."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from rpcfw.storage import Storage
 
 
 async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None:
-    """Prepare the storage of a voter of a new cluster. Do so for each of them, with the same state and voters.
+    """Initialize the storage of one voter of a new cluster from a backup.
+
+    Call this for every voter, with the same `state` and `voters`. The old cluster must be stopped first.
 
     Args:
-        storage: empty; for one member.
-        state: from `Member.backup`.
-        voters: the addresses of the new cluster. Those of the old one must not be running any more.
+        storage: the member's storage. It must be empty.
+        state: the result of `Member.backup` or `salvage`.
+        voters: the addresses of the voters of the new cluster.
 
     Raises:
-        FileExistsError: the storage has a journal.
+        FileExistsError: if the storage is not empty.
     """
     if found := await storage.list_files():
-        raise FileExistsError(f"the storage has files, such as {found[0]}: restore into an empty one")
+        raise FileExistsError(f"cannot restore into a storage that is not empty: found {found[0]}")
     snapshot = Snapshot(1, 1, Configuration(tuple(sorted(set(voters)))))
     journal, _ = await Journal.open(storage)
     await journal.save_state(snapshot, state)
@@ -31,14 +33,17 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
 
 
 async def salvage(storage: Storage, machine: StateMachine) -> bytes:
-    """The state that a member's disk leads to, for `restore`, where a majority of its cluster is lost for good.
+    """Recover the state from a member's disk after the majority of its cluster was permanently lost.
 
-    It has everything that this member had confirmed, and perhaps commands that nobody was told of. The members that are
-    left may differ: take the one whose machine has the most.
+    The state includes every command that this member acknowledged, and may include commands that were never confirmed
+    to a client. Surviving members can differ, so choose the one with the most recent state.
 
     Args:
-        storage: of a member that does not run.
-        machine: a new one, as the member had it.
+        storage: the storage of a stopped member.
+        machine: a new instance of the member's state machine.
+
+    Returns:
+        The serialized state, to pass to `restore`.
     """
     journal, stored = await Journal.open(storage)
     state = await journal.load_state(stored.snapshot)
@@ -50,6 +55,6 @@ async def salvage(storage: Storage, machine: StateMachine) -> bytes:
                 machine.apply(entry.data)
             except UnknownCommand:
                 raise
-            except Exception:  # it was the command's outcome
+            except Exception:  # the error was the command's outcome
                 pass
     return machine.save()

@@ -1,6 +1,6 @@
-"""What members of a cluster ask each other: the messages of `core`, one method each, and the reply in the same call.
+"""The RPC service between cluster members, with one method for each request message of `core`.
 
-A reply comes when it may be sent: at once, or after the receiver's sync.
+The reply is returned by the same call, either immediately or after the receiver has synced its disk.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from rpcfw.raft.core import (
 
 @dataclass(frozen=True, slots=True)
 class PeerReply:
-    """At most one of the replies. A heartbeat of an earlier term is refused by an `AppendReply`; some get none.
+    """The reply to a peer request. At most one of `vote`, `append` and `heartbeat` is set.
+
+    A heartbeat from an earlier term is rejected with an `AppendReply`. Some requests have no reply.
 
     Attributes:
-        vote: to `RequestVote`.
-        append: to `AppendEntries` and `InstallSnapshot`.
-        heartbeat: to `Heartbeat`.
-        removed_at: the committed entry that removed the sender of a `RequestVote` from the cluster; 0 if none did.
+        vote: the reply to `RequestVote`.
+        append: the reply to `AppendEntries` or `InstallSnapshot`.
+        heartbeat: the reply to `Heartbeat`.
+        removed_at: index of the committed entry that removed the sender of a `RequestVote` from the cluster, or 0.
     """
 
     vote: VoteReply | None = None
@@ -41,18 +43,18 @@ class PeerReply:
 
 @rpcfw.service("raft.Peer")
 class Peer(Protocol):
-    """A member, as the others see it."""
+    """The service that the members of a Raft cluster call on each other."""
 
     async def request_vote(self, message: RequestVote) -> PeerReply:
-        """Ask for a vote."""
+        """Request a vote."""
         ...
 
     async def append_entries(self, message: AppendEntries) -> PeerReply:
-        """Replicate entries; answered when they are on the disk."""
+        """Replicate log entries. Returns after they are synced to disk."""
         ...
 
     async def heartbeat(self, message: Heartbeat) -> PeerReply:
-        """Show that the leader is there."""
+        """Receive a heartbeat from the leader."""
         ...
 
     async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> PeerReply:
@@ -60,9 +62,9 @@ class Peer(Protocol):
         ...
 
     async def timeout_now(self, message: TimeoutNow) -> PeerReply:
-        """Have the member begin an election."""
+        """Ask the member to start an election immediately."""
         ...
 
     async def members(self) -> list[str]:
-        """The addresses of the cluster that the member belongs to, as far as it knows; none where it is new."""
+        """Return the addresses of the cluster members that this member knows. The list is empty for a new member."""
         ...

@@ -1,7 +1,6 @@
-"""Brings time, disk and application to a node: what a `core.Ready` asks for is done here, on one loop.
+"""Runs a Raft node on an event loop: it provides the clock and performs the work in each `core.Ready`.
 
-Nobody waits for the disk: while one sync is under way the node goes on, and what has come together by its end shares
-the next one.
+The node keeps running during a disk sync. Writes that accumulate in the meantime share the next sync.
 """
 
 from __future__ import annotations
@@ -32,29 +31,29 @@ from rpcfw.raft.redirects import Redirects
 
 TICK_S = 0.01
 _EARLY = 0.1
-"""The share of a tick by which timers may be early: some loops count milliseconds."""
+"""The fraction of a tick by which a timer may fire early. Some event loops round to milliseconds."""
 _SLOW_DISK_S = 1.0
-"""A leader whose disk takes longer for one write hands over, as it holds up all commands."""
+"""If one write takes longer than this, the leader transfers leadership, because its disk delays all commands."""
 _HAND_OVER_S = 10.0
 _FOUNDING_S = 1.0
-"""How long the first commands of a new cluster wait for voters that were not there yet."""
-_MOST_TERMS = 2**32
-"""A term that is further ahead than this is refused: no member can have missed that many elections."""
+"""How long the first commands of a new cluster wait for voters that have not started yet."""
+_MAX_TERM_GAP = 2**32
+"""Messages whose term is further ahead than this are rejected. No member can miss that many elections."""
 
 
 class Driver:
-    """One node at work, from `start` to `stop`.
+    """Runs one node, from `start` to `stop`.
 
     Args:
-        send: takes a message to another member; it may get lost.
+        send: sends a message to another member. Delivery is not guaranteed.
 
     Attributes:
-        application: the state machine, and the calls that wait for it.
-        failed: gets the fatal error of this member.
-        is_removed: the others have said that it does not belong to the cluster any more. It is quiet until one calls.
+        application: the state machine and the calls that wait for it.
+        failed: a future that receives the member's fatal error.
+        is_removed: whether another member reported that this one was removed. It stays idle until it is contacted.
     """
 
-    def __init__(  # what it joins, one each
+    def __init__(
         self,
         node: Node,
         journal: Journal,
@@ -71,22 +70,22 @@ class Driver:
         self._election_ticks = options.protocol.election_ticks
         self._redirects = Redirects(node, options.protocol.heartbeat_ticks)
         self._loop = asyncio.get_running_loop()
-        self._context = contextvars.copy_context()  # not that of a call being served
+        self._context = contextvars.copy_context()  # do not inherit the context of a request
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self._now = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
         self._due = self._now
         self._writes = 0
-        self._disk_since = self._now  # the disk has been busy without an end of any write
+        self._disk_since = self._now  # start of the current period without a completed write
         self._pumping: asyncio.Handle | None = None
-        self._state = b""  # of the snapshot that is being stepped
+        self._state = b""  # application state of the snapshot being processed
         self._term_led = 0
         self._may_be_new = True
 
     # ----------------------------------------------------------------------------------------------------- time
 
     def start(self) -> None:
-        """Let time pass."""
+        """Start the timer."""
         self._now = self._loop.time()
         self._set_timer()
 
@@ -99,7 +98,7 @@ class Driver:
         self._pump()
 
     def _set_timer(self) -> None:
-        """Wake up when the node has something to do by itself."""
+        """Schedule a wake-up for the node's next timeout."""
         if self.is_removed:
             return
         due = self._now + self.node.quiet_ticks * TICK_S
@@ -111,10 +110,10 @@ class Driver:
         self._timer = self._loop.call_at(due, self._tick, context=self._context)
 
     def _catch_up(self) -> None:
-        """Let the node know what time it is, before anything else: this process may have been stopped for a while.
+        """Deliver elapsed ticks before any other input, because the process may have been paused.
 
-        Otherwise a leader might answer reads by a lease that is long over, and a follower that has just heard its
-        leader might take that for old.
+        Otherwise a leader could serve reads under an expired lease, and a follower could count the pause against a
+        heartbeat that it has just received.
         """
         now = self._loop.time()
         ticks = int((now - self._now) / TICK_S + _EARLY)
@@ -123,7 +122,7 @@ class Driver:
             late = min(ticks, int((now - self._due) / TICK_S))
             if late > 1:
                 self.node.skip(late)
-                self._disk_since += late * TICK_S  # it may be done, and this process has not heard of it
+                self._disk_since += late * TICK_S  # the write may have completed during the pause
                 ticks -= late
             for _ in range(ticks):
                 self.node.tick()
@@ -131,16 +130,16 @@ class Driver:
     # ------------------------------------------------------------------------------------------------- requests
 
     async def propose(self, command: bytes) -> Any:
-        """Have a command replicated, and give what `apply` has returned."""
+        """Replicate a command and return the result of `apply`."""
         if type(command) is not bytes:
             raise TypeError(
-                f"a command is bytes, not {type(command).__name__}: encode it, as by json.dumps(...).encode()"
+                f"command must be bytes, not {type(command).__name__}; encode it, e.g. with json.dumps(...).encode()"
             )
         self._check()
         self.application.proposals.check(len(command))
         while True:
             if self._may_be_new and self.node.role is Role.LEADER:
-                await self._meet_voters()
+                await self._wait_for_voters()
                 self._check()
             try:
                 entry = self.node.propose(command)
@@ -153,11 +152,11 @@ class Driver:
         self.schedule()
         return await waiter
 
-    async def _meet_voters(self) -> None:
-        """Let each voter of a new cluster have the beginning of the log before the first command.
+    async def _wait_for_voters(self) -> None:
+        """Wait until every voter of a new cluster has the first log entry.
 
-        A voter without it may have lost its disk, for all that the others know. If this leader crashed before such a
-        voter was heard, there might be too few to elect another one (see `core.recovery`).
+        A voter without it is indistinguishable from one that lost its disk. If the leader crashed before contacting it,
+        too few voters might remain to elect a new one (see `core.recovery`).
         """
         node, until = self.node, self._loop.time() + _FOUNDING_S
         while node.role is Role.LEADER and node.log.is_new:
@@ -169,7 +168,7 @@ class Driver:
         self._may_be_new = node.log.is_new
 
     async def read(self) -> None:
-        """Wait until the application may be read."""
+        """Wait until the state machine can serve a linearizable read."""
         self._guard(self._catch_up)
         self._check()
         if self.node.role is not Role.LEADER:
@@ -182,10 +181,10 @@ class Driver:
 
     def _check(self) -> None:
         if self.failed.done():
-            raise rpcfw.Redirect(message=f"{self.node.id} has stopped: ask another one", retry_after_s=0.1)
+            raise rpcfw.Redirect(message=f"{self.node.id} has stopped; try another member", retry_after_s=0.1)
 
     def hand_over(self) -> None:
-        """Ask the voter that has most of the log to take over, if this member leads."""
+        """Transfer leadership to the most up-to-date voter, if this member is the leader."""
         node = self.node
         others = [voter for voter in node.log.configuration.voters if voter != node.id]
         if node.role is Role.LEADER and others:
@@ -195,17 +194,17 @@ class Driver:
     # ------------------------------------------------------------------------------------------------- messages
 
     async def answer(self, message: Message, state: bytes = b"") -> PeerReply:
-        """Take a request of another member, and give the node's reply when that may be sent.
+        """Process a request from another member, and return the reply once it is safe to send.
 
         Args:
             message: the request.
-            state: of the application, with a snapshot.
+            state: the application state, if the request is a snapshot.
         """
         self._check()
-        if not self._may_be(message.term):
-            why = f"term {message.term} cannot be, as {self.node.id} has seen {self.node.term}: see who sends this"
+        if not self._is_plausible_term(message.term):
+            why = f"term {message.term} is too far ahead of term {self.node.term} at {self.node.id}; check the sender"
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, why)
-        self.is_removed = False  # or nobody would ask
+        self.is_removed = False  # only members are sent requests
         self._state = state
         done = self._guard(self._step, message)
         self._state = b""
@@ -222,33 +221,33 @@ class Driver:
         return _NO_ANSWER
 
     async def _until_synced(self, written: asyncio.Future[None] | None) -> None:
-        """Wait for the disk. The node waits for the same future, so a caller that has gone must not cancel it."""
+        """Wait for a write. The future is shared with the node, so a cancelled caller must not cancel it."""
         assert written is not None
         try:
             await asyncio.shield(written)
         except OSError as error:
-            why = f"{self.node.id} has stopped, as its disk has failed"
+            why = f"{self.node.id} has stopped because its disk failed"
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, why) from error
 
     def _step(self, message: Message) -> tuple[Ready, asyncio.Future[None] | None] | None:
         self._catch_up()
         self.node.step(message)
-        ready = self.node.ready()  # at once, so that a reply in it is that to this message
+        ready = self.node.ready()  # called immediately, so any reply in it belongs to this message
         self._set_timer()
         self._redirects.look()
         return None if ready is None else (ready, self._do(ready))
 
     def take(self, answer: PeerReply) -> None:
-        """Take the reply to a message of this node."""
+        """Process the reply to a message that this node sent."""
         if answer.removed_at and answer.removed_at >= self.node.log.configuration_index:
             self.is_removed = True
         reply = answer.append or answer.heartbeat or answer.vote
-        if reply is not None and self._may_be(reply.term) and not self.failed.done():
+        if reply is not None and self._is_plausible_term(reply.term) and not self.failed.done():
             self._guard(self._take, reply)
 
-    def _may_be(self, term: int) -> bool:
-        """Whether there can be such a term. One that is too high to be followed by others would end all elections."""
-        return term <= self.node.term + _MOST_TERMS
+    def _is_plausible_term(self, term: int) -> bool:
+        """Return whether a term is plausible. A term near the integer limit would prevent further elections."""
+        return term <= self.node.term + _MAX_TERM_GAP
 
     def _take(self, reply: Message) -> None:
         self._catch_up()
@@ -256,16 +255,16 @@ class Driver:
         self.schedule()
 
     def removed_at(self, member: str) -> int:
-        """The committed entry since which another member is none any more; 0 where that cannot be told."""
+        """Return the index of the committed configuration that excludes a member, or 0 if there is none."""
         log = self.node.log
         if log.configuration_index > self.node.commit or member in log.configuration.members:
             return 0
         return log.configuration_index
 
-    # ----------------------------------------------------------------------------------------------- what to do
+    # ----------------------------------------------------------------------------------------------- pending work
 
     def schedule(self) -> None:
-        """See what is to be done, once for all that happens in this turn of the loop."""
+        """Schedule the node's pending work, at most once per event loop iteration."""
         if self._pumping is None:
             self._pumping = self._loop.call_soon(self._pump, context=self._context)
 
@@ -282,13 +281,13 @@ class Driver:
         led, node = self._term_led, self.node
         self._term_led = node.term if node.role is Role.LEADER else 0
         if led and led != self._term_led and self.application.proposals.waiting:
-            # the next leader mostly says soon what became of them
+            # The next leader usually commits or replaces these entries soon.
             delay_s = 4 * self._election_ticks * TICK_S
-            why = f"{node.id} has lost the leadership"
+            why = f"{node.id} is no longer the leader"
             self._loop.call_later(delay_s, partial(self.application.proposals.give_up, why, last_term=led))
 
     def _do(self, ready: Ready) -> asyncio.Future[None] | None:
-        """Do what the node asks for. The future is done when it is synced."""
+        """Perform the work in a `Ready`. Return a future for its sync, if one is needed."""
         for to, message in ready.messages:
             if type(message) not in _ANSWERS:
                 self._send(to, message)
@@ -321,23 +320,23 @@ class Driver:
         self._guard(self.node.advance, ready)
         self.schedule()
 
-    # --------------------------------------------------------------------------------------------------- the end
+    # --------------------------------------------------------------------------------------------------- stopping
 
     def _guard(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function whose errors are the end of this member."""
+        """Call a function and treat any exception as fatal for this member."""
         try:
             return function(*arguments)
         except Exception as error:
             self.fail(error)
 
     def fail(self, error: BaseException) -> None:
-        """End this member: from now on it promises nothing, as it may not be able to keep it."""
+        """Stop this member after a fatal error, so that it acknowledges nothing it cannot persist."""
         if not self.failed.done():
             self.failed.set_exception(error)
             self.stop(f"{self.node.id} has stopped: {error}")
 
     def stop(self, why: str) -> None:
-        """Let no more time pass, and tell all who wait."""
+        """Cancel the timer and fail all waiting calls."""
         self.failed.cancel()
         if self._timer is not None:
             self._timer.cancel()

@@ -1,7 +1,7 @@
-"""What a Raft node keeps on its disk: a journal in segments, and the application's state at the latest snapshot.
+"""The persistent storage of a Raft node: a segmented journal, and the application state at the latest snapshot.
 
-Nothing is ever changed in place. An entry replaces what the journal has from its index on, so that cutting the log is a
-write like any other; and whole segments go when a snapshot has taken their place. The format is in `records`.
+The journal is append-only. An entry supersedes all earlier records from its index onwards, so truncation is an ordinary
+write. Whole segments are deleted after a snapshot. The format is defined in `records`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PIECE_BYTES = 4 * 2**20
 
 
 class JournalContents:
-    """What the records written so far amount to."""
+    """The state that results from replaying journal records."""
 
     def __init__(self, stored: Stored) -> None:
         self.hard_state = stored.hard_state
@@ -42,7 +42,9 @@ class JournalContents:
             self.hard_state = record
         elif isinstance(record, Restored):
             self.snapshot, self.entries = record.snapshot, []
-        elif record.index >= self.snapshot.index:  # one of the leader may have come first
+        elif (
+            record.index >= self.snapshot.index
+        ):  # a newer snapshot from the leader may have been written first
             self.snapshot = record
 
     def stored(self) -> Stored:
@@ -54,9 +56,9 @@ class JournalContents:
 
 
 class Journal:
-    """Writes what a node's `Ready`s ask for. Make it with `Journal.open`.
+    """Persists the writes of a node's `Ready` objects. Create it with `Journal.open`.
 
-    After an error of the disk it writes nothing more, as nobody knows what is on it: open it again.
+    After a disk error the contents are unknown, so the journal rejects further writes until it is reopened.
     """
 
     def __init__(
@@ -65,8 +67,8 @@ class Journal:
         self._storage = storage
         self._segment_bytes = segment_bytes
         self._segments = segments
-        """By number, where the log ended when the segment was begun."""
-        self._size = segment_bytes  # of the last one; what was found is not added to
+        """The last log index at the start of each segment, by segment number."""
+        self._size = segment_bytes  # size of the last segment; existing segments count as full
         self._hard_state, self._snapshot = stored.hard_state, stored.snapshot
         self._last_index = stored.entries[-1].index if stored.entries else stored.snapshot.index
         self._queue: list[Record] = []
@@ -78,15 +80,15 @@ class Journal:
     async def open(
         cls, storage: Storage, first: Stored | None = None, *, segment_bytes: int = 8 * 2**20
     ) -> tuple[Journal, Stored]:
-        """Read what is there, without the end that a crash has torn: the journal, and what the node starts with.
+        """Open a journal and return it with the node's stored state. A write torn by a crash is discarded.
 
         Args:
-            storage: of this node alone.
-            first: what a node without a journal starts with: `Stored.first("n1", "n2", "n3")`, or nothing.
-            segment_bytes: a segment that has reached this size is followed by another one.
+            storage: the node's storage, which must not be shared.
+            first: the initial state if there is no journal yet, such as `Stored.first("n1", "n2", "n3")`.
+            segment_bytes: the size at which a new segment is started.
 
         Raises:
-            JournalDamaged: what was synced is not there.
+            JournalDamaged: if synced data is missing or corrupt.
         """
         names = [name for name in await storage.list_files() if name.startswith(_SEGMENT)]
         log, segments = JournalContents(first or Stored()), dict[int, int]()
@@ -97,7 +99,7 @@ class Journal:
             content = await storage.read(name)
             records, end = decode(content, name)
             if name != names[-1] and (end < len(content) or not records):
-                raise JournalDamaged(f"{name} is damaged at byte {end}, and others follow it")
+                raise JournalDamaged(f"{name} is damaged at byte {end}, and is not the last segment")
             if not records:
                 await storage.remove(name)
                 break
@@ -105,8 +107,8 @@ class Journal:
             for record in records:
                 log.add(record)
             if name == names[-1]:
-                # What a process wrote before it died may be in memory only, and after a sync that failed no other one
-                # brings it to the disk. So it is written anew before the node confirms it to others.
+                # Data written before a crash may exist only in the page cache, and a later sync does not persist it
+                # after a failed one. Rewrite the segment before the node acknowledges its entries.
                 await storage.replace(name, content[:end])
         stored = log.stored()
         return cls(storage, stored, segments, segment_bytes), stored
@@ -114,9 +116,9 @@ class Journal:
     # ------------------------------------------------------------------------------------------------- writing
 
     def write(self, ready: Ready) -> asyncio.Future[None]:
-        """Write what a `Ready` asks for, in the order of the calls. The future is done when it is synced.
+        """Queue the writes of a `Ready` and return a future that completes when they are synced.
 
-        All that is asked for while a sync is under way shares the next one (group commit).
+        Writes are performed in order. Those queued during a sync share the next one (group commit).
         """
         records: list[Record] = [] if ready.hard_state is None else [ready.hard_state]
         if ready.snapshot is not None:
@@ -125,7 +127,7 @@ class Journal:
 
     def _add(self, records: Iterable[Record]) -> asyncio.Future[None]:
         if self._failure is not None:
-            raise RuntimeError("the journal cannot write since an error; open it again") from self._failure
+            raise RuntimeError("the journal must be reopened after a write error") from self._failure
         if self._queued is None:
             self._queued = asyncio.get_running_loop().create_future()
         self._queue += records
@@ -154,7 +156,7 @@ class Journal:
         self._writing = None
 
     async def close(self) -> None:
-        """Let the write that is under way end. What was not synced by then was promised to nobody."""
+        """Wait for the write in progress. Data that is not synced by then was never acknowledged."""
         if self._writing is not None:
             await asyncio.wait([self._writing])
 
@@ -164,7 +166,7 @@ class Journal:
             number = max(self._segments, default=0) + 1
             self._segments[number] = self._last_index
             self._size = 0
-            records = [self._hard_state, self._snapshot, *records]  # earlier segments may go
+            records = [self._hard_state, self._snapshot, *records]  # earlier segments may be deleted
         name = _name(max(self._segments))
         data = b"".join([HEADER if begins else b"", *(encode(record, self._size) for record in records)])
         await self._storage.append(name, data, sync=True)
@@ -182,10 +184,10 @@ class Journal:
     # ------------------------------------------------------------------------------------------------ snapshots
 
     async def save_state(self, snapshot: Snapshot, state: bytes) -> None:
-        """Keep the application's state at a snapshot. Do so before a node takes the leader's `InstallSnapshot`.
+        """Save the application state of a snapshot. Call this before passing `InstallSnapshot` to the node.
 
-        It is written in pieces, between which the log gets its turn at the disk. So it must not be the state of the
-        snapshot that the log begins with: a crash would leave a part of it.
+        The state is written in chunks so that log writes can proceed in between. Do not call this for the log's current
+        snapshot, because a crash would leave a partial file.
         """
         name, checksum = _state(snapshot), await asyncio.to_thread(zlib.crc32, state)
         await self._storage.replace(name, checksum.to_bytes(4, "big") + state[:_PIECE_BYTES])
@@ -194,10 +196,10 @@ class Journal:
             await self._storage.sync(name)
 
     async def load_state(self, snapshot: Snapshot) -> bytes | None:
-        """The application's state at the snapshot that was found; None where the log begins at its first entry.
+        """Return the application state of a snapshot, or None if the log has never been compacted.
 
         Raises:
-            JournalDamaged: it is not what was saved.
+            JournalDamaged: if the state file is missing or corrupt.
         """
         if not snapshot.index:
             return None
@@ -211,12 +213,12 @@ class Journal:
         return state
 
     async def compact(self, snapshot: Snapshot, state: bytes, first: int) -> None:
-        """Let a snapshot of this node take the place of entries, and remove the segments that nobody needs any more.
+        """Save a local snapshot and delete the segments that are no longer needed.
 
         Args:
-            snapshot: from `Node.snapshot_at`.
-            state: the application's, after the snapshot's last entry.
-            first: the first entry to keep, for followers that are a little behind.
+            snapshot: the result of `Node.snapshot_at`.
+            state: the application state after the snapshot's last entry.
+            first: the first entry to keep, for followers that lag behind.
         """
         await self.save_state(snapshot, state)
         crash_point("state saved")

@@ -1,4 +1,4 @@
-"""What is replicated: a state that changes by commands alone."""
+"""The interface of a replicated state machine."""
 
 from __future__ import annotations
 
@@ -6,33 +6,50 @@ from typing import Any, Protocol
 
 
 class UnknownCommand(ValueError):
-    """`StateMachine.apply` cannot read a command: a newer version of the program has proposed it.
+    """Raise this from `StateMachine.apply` for a command that was proposed by a newer version of your program.
 
-    The member ends with this error: if it went on without the command, its state would differ from that of the others.
-    The updated program applies it when it starts.
+    The member stops with this error, because skipping the command would make its state diverge from the others. After
+    you upgrade the program, it applies the command on startup.
     """
 
 
 class StateMachine(Protocol):
-    """Every member applies the same commands in the same order, and so has the same state.
+    """The replicated state of a service. Every member applies the same commands in the same order.
 
-    That holds if nothing else decides: no clock, no chance, no file, no call to another service. What depends on these
-    is decided before by the proposer, and written into the command.
+    An implementation must be deterministic: it must not use clocks, random numbers, files or other services. If a
+    command needs such a value, compute it before proposing and include it in the command.
+
+    Example:
+        ```python
+        class Counter:
+            value = 0
+
+            def apply(self, command: bytes) -> int:
+                self.value += int(command)
+                return self.value
+
+            def save(self) -> bytes:
+                return str(self.value).encode()
+
+            def load(self, state: bytes) -> None:
+                self.value = int(state)
+        ```
     """
 
     def apply(self, command: bytes) -> Any:
-        """Change the state, and say what the proposer is told. A command that cannot be done changes nothing.
+        """Apply a command and return the result for the proposer. A failing command must not change the state.
 
         Raises:
-            UnknownCommand: this version of the program does not know the command.
-            Exception: any other error is the command's outcome, the same at every member. The proposer is told it.
+            UnknownCommand: if this version of the program does not support the command.
+            Exception: any other exception is the command's outcome and is raised to the proposer. It must be the same
+                on every member.
         """
         ...
 
     def save(self) -> bytes:
-        """The whole state, for a snapshot."""
+        """Serialize the whole state for a snapshot."""
         ...
 
     def load(self, state: bytes) -> None:
-        """Replace the state by one that `save` gave."""
+        """Replace the state with one returned by `save`."""
         ...

@@ -1,4 +1,4 @@
-"""One member of a replicated service: what a program uses of this package."""
+"""`Member`, the main entry point of the Raft package."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ from rpcfw.storage import FileStorage, Storage
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The state of a member.
+    """The status of a Raft cluster member.
 
     Attributes:
-        address: its own.
-        role: leader, follower, candidate, pre-candidate, or removed from the cluster.
-        term: the latest that it has seen.
-        leader: of this term, if it knows one.
-        commit: the last entry that it knows to be committed.
-        applied: the last one that its state machine has.
-        voters: whose majority decides.
-        learners: who receives the log, and does not vote.
+        address: the member's address.
+        role: one of "leader", "follower", "candidate", "pre-candidate" and "removed".
+        term: the latest term that the member has seen.
+        leader: the address of the current leader, if known.
+        commit: the index of the last entry known to be committed.
+        applied: the index of the last entry applied to the state machine.
+        voters: the addresses of the voting members.
+        learners: the addresses of the members that receive the log but do not vote.
     """
 
     address: str
@@ -59,25 +59,35 @@ class Status:
 
 
 class Member:
-    """Keeps a state machine the same as those of the other members. It lives while its server serves.
+    """A member of a Raft cluster, which keeps a state machine in sync with the other members.
 
-        member = Member("tcp://10.0.0.1:7001", machine, FileStorage("n1"), voters=voters)
-        rpcfw.serve(member.service, MyService(member, machine), lifespan=member, listen="tcp://10.0.0.1:7001")
+    Pass the member to a server as its `lifespan`, so that it starts and stops with the server.
 
     Args:
-        address: where the other members, and clients, reach its server. It is the member's name, and stays.
-        machine: changed by `propose` alone; read it after `read`.
-        storage: for this member alone; closed at the end where it is a `FileStorage`.
-        voters: of a new cluster, the same for each of them, this one included. Without any, a member without a journal
-            waits until a leader adds it. A journal knows better, and they are not looked at.
-        connect: makes the clients of other members; `functools.partial(rpcfw.connect, middleware=[...])` logs in.
-        options: see `MemberOptions`.
+        address: the address at which other members and clients reach this server. It identifies the member and must not
+            change.
+        machine: the state machine. Change it only through `propose`, and call `read` before reading it.
+        storage: the member's storage, which must not be shared. A `FileStorage` is closed when the member stops.
+        voters: the addresses of all voters of a new cluster, including this one. Use the same list on every member. If
+            empty, the member waits until a leader adds it. Ignored if the storage already has a journal.
+        connect: the function that creates clients for other members. To add authentication, pass
+            `functools.partial(rpcfw.connect, middleware=[...])`.
+        options: size limits and protocol options.
 
     Attributes:
-        service: what the other members call; serve it beside your own.
+        service: the service that other members call. Serve it together with your own services.
+
+    Example:
+        ```python
+        address = "tcp://10.0.0.1:7001"
+        member = Member(address, machine, FileStorage("n1"), voters=voters)
+        service = MyService(member, machine)
+        async with rpcfw.serve(member.service, service, lifespan=member, listen=address) as server:
+            await server.wait_closed()
+        ```
     """
 
-    def __init__(  # what a member is made of, one each
+    def __init__(
         self,
         address: str,
         machine: StateMachine,
@@ -89,40 +99,40 @@ class Member:
     ) -> None:
         if inspect.iscoroutinefunction(machine.apply):
             raise TypeError(
-                f"{type(machine).__name__}.apply is a coroutine function: write a plain def, which waits for nothing"
+                f"{type(machine).__name__}.apply must be a regular function, not a coroutine function"
             )
         self._address = address
         self._machine = machine
         self._storage = storage
-        self._voters = _checked(address, voters)
+        self._voters = _validate_voters(address, voters)
         self._connect = connect
         self._options = options or MemberOptions()
         self._stack = AsyncExitStack()
         self._parts: tuple[Driver, Snapshots, Peers] | None = None
         self.service = PeerService(self)
 
-    # ------------------------------------------------------------------------------------------------- to use it
+    # ------------------------------------------------------------------------------------------------- public API
 
     async def propose(self, command: bytes) -> Any:
-        """Have every member apply a command. Gives what `machine.apply` returned here, or raises what that raised.
+        """Replicate a command and return the result of `machine.apply`, or raise its exception.
 
         Raises:
-            Redirect: this member is not the leader. The command has not run.
-            RpcError: with `executed` None, the command may take effect or not.
+            Redirect: if this member is not the leader. The command was not applied.
+            RpcError: if the command failed. If `executed` is None, the command may still have been applied.
         """
         return await self._driver.propose(command)
 
     async def read(self) -> None:
-        """Wait until `machine` has every command that had taken effect when this was called.
+        """Wait until the state machine reflects every command that was committed before this call.
 
         Raises:
-            Redirect: this member is not the leader.
+            Redirect: if this member is not the leader.
         """
         await self._driver.read()
 
     @property
     def status(self) -> Status:
-        """Its present state."""
+        """The current role, term, leader and membership, as seen by this member."""
         driver = self._driver
         node, configuration = driver.node, driver.node.log.configuration
         return Status(
@@ -137,18 +147,19 @@ class Member:
         )
 
     async def backup(self) -> bytes:
-        """The state of this member, which may be a little late, for `restore`. Any member can tell it."""
-        self._driver  # noqa: B018  # raises where there is none yet
+        """Return the serialized state, for use with `restore`. Works on any member, but may be slightly stale."""
+        self._driver  # noqa: B018  # raises if the member has not started
         return self._machine.save()
 
     async def change_members(self, voters: Iterable[str], learners: Iterable[str] = ()) -> None:
-        """Change the cluster to these members, while it goes on. Returns when the change has taken effect.
+        """Change the membership of the running cluster, and wait until the change is committed.
 
-        A new one has to be running, without voters of its own; it gets the log first.
+        A new member must already be running and must have been created without `voters`. It receives the log before it
+        becomes a voter.
 
         Raises:
-            Redirect: this member is not the leader.
-            RpcError: FAILED_PRECONDITION when it cannot be done; the message says why.
+            Redirect: if this member is not the leader.
+            RpcError: with code FAILED_PRECONDITION if the change is not possible.
         """
         driver, _, peers = self._running
         voters, learners = [*voters], [*learners]
@@ -156,27 +167,30 @@ class Member:
         await membership.change_members(driver, voters, learners)
 
     async def transfer(self, address: str) -> None:
-        """Let another voter lead. Returns when it does.
+        """Transfer leadership to another voter, and wait until it has taken over.
 
         Raises:
-            Redirect: this member is not the leader.
-            RpcError: FAILED_PRECONDITION when it cannot lead; UNAVAILABLE when it did not take over.
+            Redirect: if this member is not the leader.
+            RpcError: with code FAILED_PRECONDITION if `address` is not a voter, or UNAVAILABLE if it did not take over.
         """
         await membership.transfer(self._driver, address)
 
     async def hand_over(self) -> None:
-        """Let another voter lead, if this member does: ``server.before_drain(member.hand_over)``.
+        """Transfer leadership to another voter if this member is the leader.
 
-        It does so at its end as well, when its server takes no calls any more.
+        This happens automatically when the member stops. To do it before the server stops accepting calls, use
+        `server.before_drain(member.hand_over)`.
         """
         await membership.hand_over(self._driver)
 
-    # -------------------------------------------------------------------------------------------------- its life
+    # -------------------------------------------------------------------------------------------------- lifecycle
 
     @property
     def _running(self) -> tuple[Driver, Snapshots, Peers]:
         if self._parts is None:
-            message = f"{self._address} is not open: give it to the server, serve(..., lifespan=member)"
+            message = (
+                f"{self._address} is not open; pass the member to the server with serve(..., lifespan=member)"
+            )
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, message, executed=False)
         return self._parts
 
@@ -194,9 +208,8 @@ class Member:
             state = await journal.load_state(stored.snapshot)
             if state is not None:
                 self._machine.load(state)
-            make_rng = getattr(
-                asyncio.get_running_loop(), "new_rng", random.Random
-            )  # a simulation has its own
+            # A simulated loop provides seeded generators.
+            make_rng = getattr(asyncio.get_running_loop(), "new_rng", random.Random)
             node = Node(self._address, stored, make_rng(), self._options.protocol)
             peers = Peers(self._connect, self._deliver)
             stack.push_async_callback(peers.close)
@@ -204,7 +217,7 @@ class Member:
             snapshots = Snapshots(driver, journal, self._machine, peers, self._options)
             stack.push_async_callback(snapshots.close)
             tasks = await stack.enter_async_context(asyncio.TaskGroup())
-            tasks.create_task(_raised_by(driver.failed))
+            tasks.create_task(_raise_on_failure(driver.failed))
             self._parts = driver, snapshots, peers
             driver.start()
             self._stack = stack.pop_all()
@@ -239,7 +252,7 @@ class Member:
 
 
 class PeerService(Peer):
-    """Passes what other members ask on to the node."""
+    """Forwards requests from other members to the node."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -252,9 +265,7 @@ class PeerService(Peer):
     async def append_entries(self, message: AppendEntries) -> PeerReply:
         for index, entry in enumerate(message.entries, message.prev_index + 1):
             if entry.index != index or entry.term > message.term:
-                why = (
-                    f"entry {entry.index} of term {entry.term} cannot stand at {index} in term {message.term}"
-                )
+                why = f"entry {entry.index} of term {entry.term} is invalid at index {index} in term {message.term}"
                 raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, why)
         return await self._member._driver.answer(message)
 
@@ -271,17 +282,17 @@ class PeerService(Peer):
         return sorted(self._member._driver.node.log.configuration.members)
 
 
-async def _raised_by(failed: asyncio.Future[None]) -> None:
+async def _raise_on_failure(failed: asyncio.Future[None]) -> None:
     await failed
 
 
-def _checked(address: str, voters: Iterable[str]) -> tuple[str, ...]:
-    """The voters, if they and the address are addresses."""
+def _validate_voters(address: str, voters: Iterable[str]) -> tuple[str, ...]:
+    """Validate the address and the voters, and return the sorted voters."""
     found = tuple(sorted(set(voters)))
     for each in (address, *found):
         rpcfw.Endpoint.parse(each)
     if found and address not in found:
         raise ValueError(
-            f"{address} is not among voters={list(found)}: a member that joins a running cluster starts without any"
+            f"{address} is not among voters={list(found)}: omit voters to join a running cluster"
         )
     return found

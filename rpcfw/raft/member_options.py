@@ -1,4 +1,4 @@
-"""What can be chosen for a member, beside the protocol's own `core.Options`."""
+"""Options for a `Member`. The protocol options are in `core.Options`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ from rpcfw.raft.core import Options
 
 @dataclass(frozen=True, slots=True)
 class MemberOptions:
-    """Sizes in bytes.
+    """Size limits and protocol options for a `Member`.
 
     Attributes:
-        protocol: the same for every member of a cluster.
-        max_command_bytes: a larger command is refused.
-        max_pending: commands that are proposed and not applied; further ones are refused, to be made again.
-        max_pending_bytes: the same, by their sizes.
-        compact_after_bytes: when so much was applied since the last snapshot, another one takes its place.
-        keep_entries: how many entries before a snapshot are kept, for members that are a little behind.
-        max_state_bytes: a snapshot of the leader that is larger is refused.
+        protocol: timeouts and flow control. Use the same values on every member of a cluster.
+        max_command_bytes: the maximum size of a command, up to 8 MiB.
+        max_pending: the maximum number of commands that are proposed but not yet applied. Further commands are rejected
+            and can be retried.
+        max_pending_bytes: the maximum total size of the pending commands.
+        compact_after_bytes: take a new snapshot after this many bytes of commands were applied.
+        keep_entries: the number of entries to keep before a snapshot, for members that lag behind.
+        max_state_bytes: the maximum size of a snapshot received from the leader.
     """
 
     protocol: Options = field(default_factory=Options)
@@ -35,6 +36,6 @@ class MemberOptions:
                 raise ValueError(f"{name}={getattr(self, name)} must be at least 1")
         if self.max_command_bytes > 8 * 1024 * 1024:
             raise ValueError(
-                f"max_command_bytes={self.max_command_bytes} is more than fits into a message to a member: "
-                "choose at most 8 MiB, and keep larger data elsewhere"
+                f"max_command_bytes={self.max_command_bytes} does not fit into a message between members; "
+                "use at most 8 MiB and store larger data elsewhere"
             )

@@ -1,4 +1,4 @@
-"""Who belongs to the cluster, and who leads it: changes that an operator asks the leader for."""
+"""Membership changes and leadership transfer, as requested by an operator."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from rpcfw.raft.core import ChangeRefused, NotLeader, NotYet, Role
 from rpcfw.raft.driver import TICK_S, Driver
 from rpcfw.raft.peers import Peers
 
-_NEAR = 100
-"""A new voter that lacks no more entries than these holds up nobody."""
+_MAX_LAG_ENTRIES = 100
+"""A new voter counts as caught up when it is at most this many entries behind."""
 _SILENT_S = 8.0
-"""Less than the 10 s that a client waits by default, so that the reason reaches it."""
+"""Shorter than the default client timeout of 10 s, so that the client receives the error."""
 _CHANGE_S = 1.0
 _TRANSFER_S = 1.0
 _HAND_OVER_TICKS = 20
 
 
 async def change_members(driver: Driver, voters: Iterable[str], learners: Iterable[str]) -> None:
-    """Change the cluster to these members. Returns when the change has taken effect.
+    """Change the membership and wait until the change is committed.
 
-    New voters are learners until they have the log: as voters without it they would hold up commands.
+    New voters are first added as learners, because a voter without the log would delay commits.
     """
     wanted, others = tuple(sorted(set(voters))), tuple(sorted(set(learners)))
     for address in (*wanted, *others):
@@ -40,14 +40,14 @@ async def change_members(driver: Driver, voters: Iterable[str], learners: Iterab
 
 
 async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> None:
-    """Refuse a new member that has the log of another cluster, which nobody could tell from the log of this one."""
+    """Reject a new member that has another cluster's log, because Raft cannot tell the two logs apart."""
     known = driver.node.log.configuration.members
     new = sorted({*members} - known) if driver.node.role is Role.LEADER else []
     found = await asyncio.gather(*(_members_known_to(address, peers) for address in new))
     for address, others in zip(new, found, strict=True):
         if others and known.isdisjoint(others):
             theirs = ", ".join(others)
-            why = f"{address} has the data of another cluster, of {theirs}: start it anew, without voters"
+            why = f"{address} has the data of another cluster ({theirs}); restart it with empty storage and no voters"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why, executed=False)
 
 
@@ -56,13 +56,13 @@ async def _members_known_to(address: str, peers: Peers) -> list[str]:
         async with peers.open(address) as client:
             return await client.stub(Peer).members()
     except rpcfw.RpcError:
-        return []  # it may come later
+        return []  # it may not have started yet
 
 
 async def _change(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...], end: float) -> None:
-    """Change to these members. What the leader cannot do yet is asked for again until `end`."""
+    """Apply one configuration change, retrying temporary rejections until `end`."""
     node, loop = driver.node, asyncio.get_running_loop()
-    if node.role is Role.LEADER and _is(driver, voters, learners):
+    if node.role is Role.LEADER and _is_committed(driver, voters, learners):
         return
     while True:
         try:
@@ -72,14 +72,14 @@ async def _change(driver: Driver, voters: tuple[str, ...], learners: tuple[str, 
             if not isinstance(error.__cause__, NotYet) or loop.time() > end:
                 raise
         await asyncio.sleep(TICK_S)
-    while not _is(driver, voters, learners):
+    while not _is_committed(driver, voters, learners):
         if node.role is not Role.LEADER:
-            why = f"{node.id} has lost the leadership; the change may take effect or not: ask the next leader"
+            why = f"{node.id} is no longer the leader and the change may or may not apply; check with the new leader"
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, why, {"outcome": "unknown"})
         await asyncio.sleep(TICK_S)
 
 
-def _is(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...]) -> bool:
+def _is_committed(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...]) -> bool:
     log, commit = driver.node.log, driver.node.commit
     found = log.configuration
     return log.configuration_index <= commit and (found.voters, found.outgoing, found.learners) == (
@@ -90,7 +90,7 @@ def _is(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...]) -> b
 
 
 async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
-    """Wait until these members have about the whole log, and beyond `end` as long as it grows."""
+    """Wait until the new members have almost the whole log. The deadline is extended while they make progress."""
     node, loop = driver.node, asyncio.get_running_loop()
 
     def matches() -> dict[str, int]:
@@ -98,7 +98,7 @@ async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
 
     def lacks(address: str) -> bool:
         match = node.matches.get(address, 0)
-        return not match or match < node.log.last_index - _NEAR
+        return not match or match < node.log.last_index - _MAX_LAG_ENTRIES
 
     before = matches()
     while any(map(lacks, new)):
@@ -108,13 +108,13 @@ async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
             before, end = matches(), loop.time() + _SILENT_S
         elif loop.time() > end:
             late = ", ".join(filter(lacks, new))
-            why = f"{late} takes no entries, and stays a learner: see that its server runs, and was started to join"
+            why = f"{late} is not catching up and remains a learner; check that it is running and has no voters set"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why)
         await asyncio.sleep(TICK_S)
 
 
 async def transfer(driver: Driver, successor: str) -> None:
-    """Let another voter lead. Returns when it does."""
+    """Transfer leadership to another voter, and wait until it has taken over."""
     node, loop = driver.node, asyncio.get_running_loop()
     if node.role is Role.LEADER and node.id == successor:
         return
@@ -122,12 +122,14 @@ async def transfer(driver: Driver, successor: str) -> None:
     end = loop.time() + _TRANSFER_S
     while node.leader != successor:
         if loop.time() > end:
-            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, f"{successor} has not taken over: try again")
+            raise rpcfw.RpcError(
+                rpcfw.Code.UNAVAILABLE, f"{successor} did not take over as leader; try again"
+            )
         await asyncio.sleep(TICK_S)
 
 
 async def hand_over(driver: Driver) -> None:
-    """Let the voter that has most of the log lead, as this member is about to end. A short try, no more."""
+    """Try briefly to transfer leadership to the most up-to-date voter before this member stops."""
     if driver.failed.done():
         return
     driver.hand_over()

@@ -1,7 +1,7 @@
-"""The other members: a client for each, and messages as calls whose replies come back as messages.
+"""Sends Raft messages to other members as RPC calls, with one client per member.
 
-The protocol tolerates lost messages, so no call is repeated. The options are for peers: one that comes back is needed
-at once, and one without power must not hold up anything.
+Raft tolerates lost messages, so calls are not retried. The connection options are tuned to reconnect quickly to a
+restarted member, and to give up quickly on an unreachable one.
 """
 
 from __future__ import annotations
@@ -19,21 +19,24 @@ from rpcfw.raft.core import AppendEntries, Heartbeat, Message, RequestVote, Time
 logger = get_logger("rpcfw_raft")
 
 CALL_S = 1.0
-"""A later reply is of no use: heartbeats have told the same by then."""
+"""The call timeout. A later reply is redundant, because heartbeats carry the same information."""
 OPTIONS = rpcfw.ConnectionOptions(
-    attempt_s=0.3,  # a host without power refuses no connection
-    first_backoff_s=0.05,  # a member that comes back is needed at once
+    attempt_s=0.3,  # a powered-off host never refuses the connection
+    first_backoff_s=0.05,  # reconnect quickly to a restarted member
     max_backoff_s=0.2,
     keepalive_s=1.5,  # servers allow one ping a second, by their own clocks
     keepalive_timeout_s=0.5,
     idle_s=10.0,  # followers call each other in elections only
 )
-_MOST_CALLS = 128
-"""In progress to one member; what is more is lost. `Options.max_in_flight` bounds those with entries."""
-_PASSING = (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED, rpcfw.Code.CANCELLED)
-"""What happens to messages; any other error needs somebody to do something."""
+_MAX_CALLS = 128
+"""The maximum number of concurrent calls to one member.
+
+Further messages are dropped. Calls that carry entries are also limited by `Options.max_in_flight`.
+"""
+_TRANSIENT_CODES = (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED, rpcfw.Code.CANCELLED)
+"""Transient errors. Any other error needs an operator's attention and is logged."""
 _PRIORITY = {":priority": "critical"}
-"""A server that is overloaded refuses its clients before it lets its cluster fall apart."""
+"""An overloaded server rejects client calls before it rejects Raft messages."""
 
 _METHODS: dict[type, Callable[[Peer, Any], Awaitable[PeerReply]]] = {
     AppendEntries: lambda peer, message: peer.append_entries(message),
@@ -47,44 +50,42 @@ class Peers:
     """Sends messages to members by their addresses.
 
     Args:
-        connect: makes a client, as `rpcfw.connect` does.
-        deliver: is given each answer.
+        connect: creates a client, like `rpcfw.connect`.
+        deliver: called with each reply.
     """
 
     def __init__(self, connect: Callable[..., rpcfw.Client], deliver: Callable[[PeerReply], None]) -> None:
         self._connect = connect
         self._deliver = deliver
         self._links: dict[str, _Link] = {}
-        self._context = (
-            contextvars.copy_context()
-        )  # not that of a call being served, whose deadline is none of ours
+        self._context = contextvars.copy_context()  # do not inherit the deadline of a request
 
     def send(self, to: str, message: Message) -> None:
-        """Send a message, if too many others are not under way."""
+        """Send a message, or drop it if too many calls are in progress."""
         link = self._links.get(to)
         if link is None:
             link = self._links[to] = _Link(to, self.open(to))
-        if len(link.calls) < _MOST_CALLS:
+        if len(link.calls) < _MAX_CALLS:
             call = asyncio.get_running_loop().create_task(self._call(link, message), context=self._context)
             link.calls.add(call)
             call.add_done_callback(link.calls.discard)
 
     def open(self, to: str) -> rpcfw.Client:
-        """A new client of a member."""
+        """Create a client for a member."""
         return self._connect(to, timeout_s=CALL_S, retry=None, options=OPTIONS)
 
     async def _call(self, link: _Link, message: Message) -> None:
         try:
             answer = await _METHODS[type(message)](link.peer, message)
         except rpcfw.RpcError as error:
-            if error.code not in (*_PASSING, *link.told):
-                link.told.add(error.code)
-                logger.error("%s does not work with this member: %s", link.address, error)
+            if error.code not in (*_TRANSIENT_CODES, *link.logged_codes):
+                link.logged_codes.add(error.code)
+                logger.error("call to Raft peer %s failed: %s", link.address, error)
             return
         self._deliver(answer)
 
     async def close(self) -> None:
-        """End all calls and connections."""
+        """Cancel all calls and close all connections."""
         links, self._links = self._links, {}
         calls = [call for link in links.values() for call in link.calls]
         for call in calls:
@@ -102,4 +103,4 @@ class _Link:
         self.client = client
         self.peer = rpcfw.with_options(client.stub(Peer), metadata=_PRIORITY)
         self.calls: set[asyncio.Task[None]] = set()
-        self.told: set[rpcfw.Code] = set()
+        self.logged_codes: set[rpcfw.Code] = set()

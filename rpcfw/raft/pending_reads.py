@@ -1,4 +1,4 @@
-"""Reads that wait until the leader has confirmed that it leads, and until the application has caught up."""
+"""Reads that wait for the leadership to be confirmed and for the state machine to catch up."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from rpcfw.raft.core import ReadIndex
 
 
 class PendingReads:
-    """The reads of this member that are under way."""
+    """The pending reads of one member."""
 
     def __init__(self) -> None:
         self._asked: dict[int, asyncio.Future[None]] = {}
         self._early: list[tuple[int, asyncio.Future[None]]] = []
 
     def add(self, ticket: int) -> asyncio.Future[None]:
-        """Wait for the answer to `Node.read`. Then the application may be read."""
+        """Return a future that completes when the read with this ticket can be served."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._asked[ticket] = waiter
         return waiter
 
     def answer(self, read: ReadIndex, applied: int, leader: str | None) -> None:
-        """The node has answered."""
+        """Handle the node's result for a read."""
         waiter = self._asked.pop(read.ticket)
         if waiter.done():
             return
@@ -34,7 +34,7 @@ class PendingReads:
             waiter.set_result(None)
 
     def on_applied(self, applied: int) -> None:
-        """The application has come so far."""
+        """Complete the reads whose index has now been applied."""
         if self._early:
             early, self._early = self._early, []
             for index, waiter in early:
@@ -44,7 +44,7 @@ class PendingReads:
                     waiter.set_result(None)
 
     def give_up(self, why: str) -> None:
-        """This member answers no more."""
+        """Fail all pending reads with a `Redirect`."""
         waiters = [*self._asked.values(), *(waiter for _, waiter in self._early)]
         self._asked, self._early = {}, []
         for waiter in waiters:

@@ -1,7 +1,7 @@
-"""Proposed commands that wait for their entries to be applied, and the results for their callers.
+"""Tracks proposed commands until their entries are applied, and delivers the results.
 
-A command has run when its entry is applied, and never will when another entry is applied at its index. When the
-leadership is lost neither may be known for a while.
+A command has run once its entry is applied, and will never run if another entry is applied at its index. After a leader
+change, the outcome may be unknown for a while.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from rpcfw.raft.member_options import MemberOptions
 
 _BUSY_S = 0.05
 _ENTRY_BYTES = 256
-"""What a command takes beside its data, about."""
+"""Approximate memory overhead of a pending command."""
 
 
 class Proposals:
     """The commands that this member has proposed.
 
     Attributes:
-        waiting: by the index of their entries: the entry's term, the size, and the caller's future.
+        waiting: the term, size and result future of each pending command, by log index.
     """
 
     def __init__(self, options: MemberOptions) -> None:
@@ -32,12 +32,12 @@ class Proposals:
         self._bytes = 0
 
     def check(self, size: int) -> None:
-        """Refuse a command that there is no room for. Raises RpcError."""
+        """Raise `RpcError` if the command is too large or too many commands are pending."""
         options = self._options
         if size > options.max_command_bytes:
             raise rpcfw.RpcError(
                 rpcfw.Code.INVALID_ARGUMENT,
-                f"a command of {size} bytes is too large: at most max_command_bytes={options.max_command_bytes}",
+                f"a command of {size} bytes is too large: the limit is max_command_bytes={options.max_command_bytes}",
                 executed=False,
             )
         if len(self.waiting) >= options.max_pending or self._bytes + size > options.max_pending_bytes:
@@ -49,9 +49,9 @@ class Proposals:
             )
 
     def add(self, entry: Entry, size: int) -> asyncio.Future[Any]:
-        """Wait for an entry. The future has what `apply` will have returned."""
-        if entry.index in self.waiting:  # of an earlier term, and cut off this member's log since
-            self.give_up("another entry took its place", entry.index, entry.term - 1)
+        """Return a future for the result of applying an entry."""
+        if entry.index in self.waiting:  # proposed in an earlier term and truncated since
+            self.give_up("the log entry was replaced", entry.index, entry.term - 1)
         waiter: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         size += _ENTRY_BYTES
         self._bytes += size
@@ -59,7 +59,7 @@ class Proposals:
         return waiter
 
     def settle(self, entry: Entry, result: Any, error: Exception | None, leader: str | None) -> None:
-        """An entry was applied: tell the proposer, also of another one for its index."""
+        """Deliver the result of an applied entry, or a `Redirect` if a different entry was proposed at its index."""
         found = self.waiting.pop(entry.index, None)
         if found is None:
             return
@@ -68,19 +68,21 @@ class Proposals:
         if waiter.done():
             return
         if term != entry.term:
-            waiter.set_exception(rpcfw.Redirect(leader, "the command has not run: the leader has changed"))
+            waiter.set_exception(
+                rpcfw.Redirect(leader, "the command was not applied because the leader changed")
+            )
         elif error is not None:
             waiter.set_exception(error)
         else:
             waiter.set_result(result)
 
     def give_up(self, why: str, last_index: float = math.inf, last_term: float = math.inf) -> None:
-        """Tell those who wait for entries up to these that nobody here knows what becomes of them."""
+        """Fail the proposals up to the given index and term with an unknown outcome."""
         for index, (term, size, waiter) in [*self.waiting.items()]:
             if index <= last_index and term <= last_term:
                 del self.waiting[index]
                 self._bytes -= size
                 if not waiter.done():
-                    message = f"{why}; the command may have taken effect, or may yet"
+                    message = f"{why}; the command may or may not take effect"
                     details = {"outcome": "unknown"}
                     waiter.set_exception(rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, message, details))

@@ -1,7 +1,7 @@
-"""The format of a journal's segments: bytes of records and back. No I/O.
+"""Encodes and decodes the records of a journal segment, without I/O.
 
-A segment begins with a line that names the version. Each record has a marker, a checksum of all that follows it, the
-length of its payload, how much of the segment was synced when it was written, and its kind. All numbers are big-endian.
+A segment starts with a version line. Each record has a marker, a checksum of the rest of the record, the payload
+length, the number of segment bytes that were synced when it was written, and its kind. All numbers are big-endian.
 """
 
 from __future__ import annotations
@@ -28,25 +28,26 @@ _TERM, _RECOVERY, _PLACE = struct.Struct(">QB"), struct.Struct(">Q"), struct.Str
 
 
 class JournalDamaged(Exception):
-    """The disk has lost or changed what was synced. This node must not go on with it: it may have forgotten a promise.
+    """Raised when synced journal data is missing or corrupt.
 
-    Remove its directory: then it gets the log from the others before it votes again.
+    The member must not use this journal, because it may have lost a vote or an acknowledged entry. Delete its data
+    directory and restart it. It then fetches the log from the other members before it votes again.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The log begins anew after this snapshot of the leader."""
+    """A record that resets the log to a snapshot received from the leader."""
 
     snapshot: Snapshot
 
 
 Record: TypeAlias = HardState | Entry | Snapshot | Restored
-"""A `Snapshot` alone replaces no entries: it is the node's own."""
+"""A bare `Snapshot` record is a local snapshot and does not replace any entries."""
 
 
 def encode(record: Record, synced: int) -> bytes:
-    """One record. `synced` is how many bytes of its segment are known to be on the disk."""
+    """Encode a record. `synced` is the number of bytes of its segment that are known to be on disk."""
     kind, payload = _encode(record)
     head = _HEAD.pack(_MARKER, 0, len(payload), synced, kind)
     checksum = zlib.crc32(payload, zlib.crc32(head[_CHECKED_FROM:]))
@@ -54,10 +55,10 @@ def encode(record: Record, synced: int) -> bytes:
 
 
 def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
-    """The whole records of a segment, and where they end: what follows was torn by a crash.
+    """Return the complete records of a segment and their end offset. Any remaining bytes were torn by a crash.
 
     Raises:
-        JournalDamaged: what follows had been synced, or another version wrote the segment.
+        JournalDamaged: if the remaining bytes had been synced, or the segment has an unsupported version.
     """
     records: list[Record] = []
     end = 0
@@ -75,13 +76,13 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
     while at >= 0:
         later = _find(segment, at)
         if later is not None and later[2] > end:
-            raise JournalDamaged(f"{name} is damaged at byte {end}, which was on the disk already")
+            raise JournalDamaged(f"{name} is damaged at byte {end}, which had already been synced")
         at = segment.find(_MARKER, at + 1)
     return records, end
 
 
 def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
-    """The record that begins here, if it is whole: its kind, its payload, and what was synced before it."""
+    """Return the kind, payload and synced offset of the record at `at`, or None if it is incomplete or corrupt."""
     if len(segment) < at + _HEAD.size:
         return None
     marker, checksum, length, synced, kind = _HEAD.unpack_from(segment, at)

@@ -1,6 +1,6 @@
-"""Redirects callers of other members to the leader.
+"""Redirects calls from a follower to the leader.
 
-A call that comes during an election is held until there is a leader, so that its client need not try again.
+A call that arrives during an election is held until there is a leader, which saves the client a retry.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from rpcfw.raft.core import Node, Role
 
 _RETRY_AFTER_S = 0.05
 _HELD_S = 1.0
-_MOST_HELD = 10_000
-_WHY_NONE = "an election is under way, or this member cannot reach the others"
+_MAX_HELD = 10_000
+_NO_LEADER_REASON = "an election is in progress, or this member cannot reach the others"
 
 
 class Redirects:
-    """Sends callers of one member on to the leader."""
+    """Redirects the callers of one member to the leader."""
 
     def __init__(self, node: Node, heartbeat_ticks: int) -> None:
         self._node = node
@@ -26,15 +26,15 @@ class Redirects:
 
     @property
     def leader(self) -> str | None:
-        """The leader, if there are signs that it lives."""
+        """The leader, if it has been heard from recently."""
         node = self._node
         if node.role is Role.LEADER:
             return node.asked_successor if node.successor else node.id
         return node.leader if node.silence <= self._silence_ticks else None
 
     async def find(self) -> None:
-        """Return if this member leads, perhaps after a while. Otherwise raise the `Redirect` for its caller."""
-        if self.leader is None and len(self._held) < _MOST_HELD:
+        """Return if this member is the leader, otherwise raise `Redirect`. Waits briefly if there is no leader."""
+        if self.leader is None and len(self._held) < _MAX_HELD:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._held.add(waiter)
             try:
@@ -46,16 +46,18 @@ class Redirects:
                 self._held.discard(waiter)
         leader = self.leader
         if leader != self._node.id:
-            why = "" if leader else f"{self._node.id} knows no leader: {self._node.obstacle or _WHY_NONE}"
+            why = (
+                "" if leader else f"{self._node.id} has no leader: {self._node.obstacle or _NO_LEADER_REASON}"
+            )
             raise rpcfw.Redirect(leader, why, retry_after_s=_RETRY_AFTER_S)
 
     def look(self) -> None:
-        """Something has happened that may have brought a leader."""
+        """Release the held calls if there is a leader now."""
         if self._held and self.leader is not None:
             self.release()
 
     def release(self) -> None:
-        """Hold nobody any longer."""
+        """Release all held calls."""
         for waiter in self._held:
             if not waiter.done():
                 waiter.set_result(None)

@@ -1,7 +1,7 @@
-"""Commands that take effect once, however often they are proposed (thesis, 6.3).
+"""Client sessions, which deduplicate retried commands (section 6.3 of Ongaro's thesis).
 
-A client that gets no answer cannot know whether a command has run, and proposes it again. So each client numbers its
-commands, and the replicated state remembers their outcomes: a repetition changes nothing, and gets the same answer.
+A client that gets no reply cannot know whether its command was applied, so it retries. Each client numbers its
+commands, and the replicated state stores their outcomes. A retry changes nothing and returns the stored outcome.
 """
 
 from __future__ import annotations
@@ -25,22 +25,30 @@ _OUTCOME_BYTES = 150
 
 
 class Sessions:
-    """A state machine around yours. Give it to the `Member`, and make each command with one of its functions.
+    """A state machine wrapper that applies each command only once, even if the client retries it.
 
-        client = await member.propose(Sessions.OPEN)                      # once for each client
-        await member.propose(Sessions.once(client, 1, command))           # its commands are 1, 2, 3, ...
+    Pass it to `Member` in place of your state machine, and build every command with `Sessions.once` or
+    `Sessions.plain`.
 
     Args:
-        machine: yours.
-        returns: the type of what its `apply` returns, if that is not made of plain values.
-        raises: the declared errors that it raises; others are remembered by their text.
-        max_bytes: of all that is remembered. Beyond it the clients that were quiet for the longest time are forgotten.
+        machine: the state machine to wrap.
+        returns: the return type of `machine.apply`, if it is not made of built-in types.
+        raises: the declared errors that `machine.apply` raises. Other exceptions are stored as text.
+        max_bytes: the memory limit for sessions and outcomes. Above it, the least recently used sessions are evicted.
+
+    Example:
+        ```python
+        member = Member(address, Sessions(machine), storage, voters=voters)
+        ...
+        client = await member.propose(Sessions.OPEN)  # once per client
+        await member.propose(Sessions.once(client, 1, command))  # then 2, 3, ...
+        ```
     """
 
     OPEN: ClassVar[bytes] = _OPEN
-    """The command that gives a client its number."""
+    """The command that opens a session and returns its client ID."""
     WINDOW: ClassVar[int] = 100
-    """A client's commands that may be without an answer: do not propose number 101 before number 1 has one."""
+    """The maximum number of unanswered commands per client. Wait for command 1 before you propose command 101."""
 
     def __init__(
         self,
@@ -56,27 +64,33 @@ class Sessions:
         self._max_bytes = max_bytes
         self._bytes = 0
         self._last_client = 0
-        self._clients: dict[int, _Client] = {}  # the quietest first
+        self._clients: dict[int, _Client] = {}  # least recently used first
 
     @staticmethod
     def once(client: int, number: int, command: bytes) -> bytes:
-        """Make the command with this number of a client. It may be proposed again until there is an answer."""
+        """Build a command that is applied only once. It is safe to retry until you get a reply.
+
+        Args:
+            client: the client ID returned by the `Sessions.OPEN` command.
+            number: the sequence number of the command, starting at 1.
+            command: the command for the wrapped state machine.
+        """
         if number < 1:
-            raise ValueError(f"number={number}: a client's first command is number 1")
+            raise ValueError(f"number={number} is invalid: command numbers start at 1")
         return _ONCE + _PLACE.pack(client, number) + command
 
     @staticmethod
     def plain(command: bytes) -> bytes:
-        """Make a command that may take effect more than once where it is proposed more than once."""
+        """Build a command without deduplication. It is applied every time it is proposed."""
         return _PLAIN + command
 
     # -------------------------------------------------------------------------------------------- as a machine
 
     def apply(self, command: bytes) -> Any:
-        """Apply a command, unless it has been applied.
+        """Apply a command, or return the stored outcome if it was already applied.
 
         Raises:
-            RpcError: FAILED_PRECONDITION when the client or the command's outcome has been forgotten.
+            RpcError: with code FAILED_PRECONDITION if the session or the command's outcome was evicted.
         """
         kind = command[:1]
         if kind == _PLAIN:
@@ -88,14 +102,14 @@ class Sessions:
             self._forget()
             return self._last_client
         if kind != _ONCE or len(command) <= _PLACE.size:
-            raise ValueError("not a command of Sessions: make it with Sessions.once or Sessions.plain")
+            raise ValueError("not a session command; build it with Sessions.once or Sessions.plain")
         client, number = _PLACE.unpack_from(command, 1)
         known = self._clients.pop(client, None)
         if known is None:
-            raise _forgotten(f"client {client} is not known, or was forgotten")
+            raise _forgotten(f"client {client} is unknown or its session has expired")
         self._clients[client] = known
         if number <= known.forgotten:
-            raise _forgotten(f"the outcome of command {number} of client {client} was forgotten")
+            raise _forgotten(f"the outcome of command {number} of client {client} has expired")
         if number in known.outcomes:
             return self._outcome(known.outcomes[number])
         return self._run(known, number, command[1 + _PLACE.size :])
@@ -109,11 +123,11 @@ class Sessions:
         except Exception as error:
             failure = error
         try:
-            outcome = msgspec.msgpack.encode(("", result) if failure is None else self._described(failure))
+            outcome = msgspec.msgpack.encode(("", result) if failure is None else self._encode_error(failure))
         except Exception as error:  # the command has run, and must not run again
             why = f"the command has run, but its result cannot be kept: {error}. Have `apply` return plain values"
             failure = rpcfw.RpcError(rpcfw.Code.INTERNAL, why)
-            outcome = msgspec.msgpack.encode(self._described(failure))
+            outcome = msgspec.msgpack.encode(self._encode_error(failure))
         client.outcomes[number] = outcome
         self._bytes += _OUTCOME_BYTES + len(outcome)
         if number - self.WINDOW > client.forgotten:
@@ -130,7 +144,7 @@ class Sessions:
 
     # ---------------------------------------------------------------------------------------------- outcomes
 
-    def _described(self, error: Exception) -> tuple[str, Any]:
+    def _encode_error(self, error: Exception) -> tuple[str, Any]:
         if isinstance(error, rpcfw.RpcError):
             return "RpcError", [error.code, error.message, error.details]
         name = type(error).__name__
@@ -151,12 +165,16 @@ class Sessions:
     # --------------------------------------------------------------------------------------------- snapshots
 
     def save(self) -> bytes:
-        """The state of the sessions and of the machine."""
+        """Serialize the sessions and the wrapped state machine."""
         clients = [(number, client.forgotten, client.outcomes) for number, client in self._clients.items()]
         return msgspec.msgpack.encode((_FORMAT, self._last_client, clients, self._machine.save()))
 
     def load(self, state: bytes) -> None:
-        """Replace both. Raises ValueError for what a newer version wrote."""
+        """Restore the sessions and the wrapped state machine.
+
+        Raises:
+            ValueError: if the state was saved by a newer version of rpcfw.
+        """
         version = msgspec.msgpack.decode(state, type=list[msgspec.Raw])[0]
         if (found := msgspec.msgpack.decode(version)) != _FORMAT:
             raise ValueError(f"sessions of format {found!r} were written by a newer rpcfw_raft; update it")
@@ -169,7 +187,7 @@ class Sessions:
 
 @dataclasses.dataclass(slots=True)
 class _Client:
-    """What is remembered of a client: outcomes by number, all above `forgotten`."""
+    """A client session: the outcomes of its commands with numbers above `forgotten`."""
 
     forgotten: int = 0
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)
@@ -179,10 +197,10 @@ class _Client:
         return _SESSION_BYTES + sum(_OUTCOME_BYTES + len(outcome) for outcome in self.outcomes.values())
 
     def forget(self, last: int) -> int:
-        """Forget the outcomes up to this number; gives the bytes that they took."""
+        """Discard the outcomes up to number `last` and return the bytes freed."""
         first, self.forgotten = self.forgotten + 1, last
         gone = (
-            range(first, last + 1)  # mostly one
+            range(first, last + 1)  # usually a single number
             if last - first < len(self.outcomes)
             else [number for number in self.outcomes if number <= last]
         )
@@ -191,5 +209,7 @@ class _Client:
 
 
 def _forgotten(what: str) -> rpcfw.RpcError:
-    message = f"{what}: whether the command has taken effect cannot be told. Open a new session and look"
+    message = (
+        f"{what}, so the command may or may not have been applied. Open a new session and check the state"
+    )
     return rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message, {"outcome": "unknown"})

@@ -1,6 +1,6 @@
-"""Snapshots of the application: those that take the place of a long log, and those that members send each other.
+"""Takes snapshots to compact the log, and transfers them between members.
 
-A snapshot is sent over a connection of its own, so that heartbeats need not wait behind it.
+A snapshot is sent over a separate connection so that it does not delay heartbeats.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from rpcfw.raft.peers import Peers
 _PIECE_BYTES = 128 * 1024
 _TRANSFER_S = 600.0
 _SILENT_S = 5.0
-_PATIENCE = 4
-"""While a snapshot is sent, the entries after it are kept, until the log is this many times too long."""
+_MAX_POSTPONE_FACTOR = 4
+"""While a snapshot is being sent, compaction is postponed until the log reaches this multiple of its size limit."""
 
 
 class Snapshots:
@@ -35,20 +35,24 @@ class Snapshots:
         self._machine = machine
         self._peers = peers
         self._options = options
-        self._disk = asyncio.Lock()  # no state is removed while it is read
+        self._disk = asyncio.Lock()  # prevents deleting a state file while it is being read
         self._compacted_bytes = 0
         self._compacting = False
         self._receiving = False
         self._sending: dict[str, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    # ---------------------------------------------------------------------------------------------- to shorten
+    # ---------------------------------------------------------------------------------------------- compaction
 
     def on_applied(self) -> None:
         """Take a snapshot if the log has become too long."""
         size = self._driver.application.applied_bytes - self._compacted_bytes
         limit = self._options.compact_after_bytes
-        if size >= limit and not self._compacting and (not self._sending or size >= _PATIENCE * limit):
+        if (
+            size >= limit
+            and not self._compacting
+            and (not self._sending or size >= _MAX_POSTPONE_FACTOR * limit)
+        ):
             self._compacting = True
             self._begin(self._compact())
 
@@ -56,19 +60,18 @@ class Snapshots:
         async with self._disk:
             driver, keep = self._driver, self._options.keep_entries
             self._compacted_bytes = driver.application.applied_bytes
-            if (
-                driver.application.applied > driver.node.log.snapshot.index
-            ):  # the leader may just have sent one
+            # A snapshot from the leader may have just arrived.
+            if driver.application.applied > driver.node.log.snapshot.index:
                 snapshot = driver.node.snapshot_at(driver.application.applied)
                 await self._journal.compact(snapshot, self._machine.save(), first=snapshot.index - keep)
                 if snapshot.index > driver.node.log.snapshot.index:
                     driver.node.compact(snapshot, keep)
             self._compacting = False
 
-    # ------------------------------------------------------------------------------------------------- to send
+    # ------------------------------------------------------------------------------------------------- sending
 
     def send(self, to: str, message: InstallSnapshot) -> None:
-        """Send a member the latest snapshot, if that is not under way."""
+        """Send the latest snapshot to a member, unless a transfer is already in progress."""
         if to not in self._sending:
             self._sending[to] = self._begin(self._send(to, message))
 
@@ -82,20 +85,20 @@ class Snapshots:
                 async with asyncio.timeout(_TRANSFER_S), self._peers.open(to) as client:
                     answer = await client.stub(Peer).install_snapshot(message, _pieces(state))
             except (rpcfw.RpcError, TimeoutError):
-                return  # the leader asks for it again
+                return  # the leader will retry
             self._driver.take(answer)
         finally:
             del self._sending[to]
 
-    # ---------------------------------------------------------------------------------------------- to receive
+    # ---------------------------------------------------------------------------------------------- receiving
 
     async def receive(self, message: InstallSnapshot, pieces: AsyncIterator[bytes]) -> PeerReply:
-        """Take the leader's snapshot, once all of it is on the disk."""
+        """Receive a snapshot from the leader, save it, and pass it to the node."""
         if self._receiving:
             raise rpcfw.RpcError(rpcfw.Code.RESOURCE_EXHAUSTED, "another snapshot is being received")
         self._receiving = True
         try:
-            state = await self._collected(pieces)
+            state = await self._read_state(pieces)
             async with self._disk:
                 if message.snapshot.index > self._driver.node.log.snapshot.index:
                     await self._journal.save_state(message.snapshot, state)
@@ -106,8 +109,8 @@ class Snapshots:
         finally:
             self._receiving = False
 
-    async def _collected(self, pieces: AsyncIterator[bytes]) -> bytes:
-        """All of a state. Raises RpcError when its sender is silent, or it is too large."""
+    async def _read_state(self, pieces: AsyncIterator[bytes]) -> bytes:
+        """Read the whole state. Raises `RpcError` if the sender stalls or the state is too large."""
         state, most = bytearray(), self._options.max_state_bytes
         loop = asyncio.get_running_loop()
         try:
@@ -116,11 +119,11 @@ class Snapshots:
                     limit.reschedule(loop.time() + _SILENT_S)
                     state += piece
                     if len(state) > most:
-                        why = f"the leader's state has more than max_state_bytes={most}"
+                        why = f"the leader's snapshot exceeds max_state_bytes={most}"
                         raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, why)
         except TimeoutError:
             raise rpcfw.RpcError(
-                rpcfw.Code.DEADLINE_EXCEEDED, "the rest of the snapshot does not come"
+                rpcfw.Code.DEADLINE_EXCEEDED, "timed out waiting for the rest of the snapshot"
             ) from None
         return bytes(state)
 
@@ -138,7 +141,7 @@ class Snapshots:
             self._driver.fail(error)
 
     async def close(self) -> None:
-        """End what is under way."""
+        """Cancel all snapshot tasks."""
         tasks = [*self._tasks]
         for task in tasks:
             task.cancel()

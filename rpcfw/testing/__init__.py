@@ -1,8 +1,8 @@
-"""Simulations: a whole cluster in one process, in virtual time, reproducible by a seed.
+"""Deterministic simulation testing: run a whole cluster in one process, in virtual time, from a seed.
 
-`simulate` runs a scenario on simulated hosts. Services, clients and other asyncio code run on them unchanged, and
-waiting takes no time. `History` and the checkers tell whether the results that clients got are consistent. Nothing else
-of rpcfw imports this package.
+`simulate` runs a scenario on simulated hosts. Services, clients and other asyncio code run unchanged, and waiting takes
+no real time. `History` and the checkers verify that the results seen by clients are consistent. The rest of rpcfw does
+not import this package.
 """
 
 from typing import TYPE_CHECKING

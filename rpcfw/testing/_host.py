@@ -1,7 +1,7 @@
-"""A simulated host: a disk, a clock that may be wrong, and processes that crash, restart, pause and stop.
+"""A simulated host, with a disk, a clock that can drift, and code that can crash, restart, pause and stop.
 
-In a crash the host's connections vanish, its disk keeps what was synced, and its code stops without running any further
-line. After FoundationDB's simulated machines (Zhou et al., SIGMOD 2021).
+In a crash, the host's connections disappear, its disk may lose unsynced data, and its code stops without running any
+cleanup. Modelled on FoundationDB's simulated machines (Zhou et al., SIGMOD 2021).
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ Main = Callable[["Host"], Coroutine[Any, Any, Any]]
 
 
 class Crashed(Exception):
-    """The host has crashed before there was a result."""
+    """Raised when you await a result from a host that crashed before producing it."""
 
 
 class PowerLoss(asyncio.CancelledError):
-    """Ends the code that has reached a crash point. What it still does reaches neither disk nor network."""
+    """Unwinds code that has reached a crash point. Its cleanup cannot affect the disk or the network."""
 
 
 class Watcher(Protocol):
-    """Is told what happens to hosts."""
+    """Receives the events of hosts."""
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
-        """Note it."""
+        """Record an event of a host."""
 
     def failed(self, host: str, error: BaseException) -> None:
-        """The main function of a host has raised an error."""
+        """Handle an error raised by a host's main function."""
 
     def raised(self, host: str, error: BaseException) -> None:
-        """A handler on a host has raised an error that its interface does not declare."""
+        """Handle an undeclared error raised by a handler on a host."""
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
         """Wrap the handler that makes the attempts of a client on a host."""
@@ -52,15 +52,15 @@ class Watcher(Protocol):
 
 
 class Life:
-    """A host from one start to the next crash. Tasks, timers and callbacks belong to it.
+    """One run of a host, from a start to the next crash. It owns the tasks, timers and callbacks of that run.
 
     Attributes:
         host: the host.
-        disk: the host's disk, which cannot be used after this life.
-        dead: it has lost its power; the loop runs none of its code any more.
-        mains: the tasks that were started on it from outside.
-        results: the futures for their results.
-        left: objects that are to be discarded without running their code.
+        disk: a view of the host's disk that stops working when this run ends.
+        dead: whether the host has lost power. The loop no longer runs its code.
+        mains: the tasks that were started on the host from outside.
+        results: the futures for the results of those tasks.
+        left: objects to discard without running their code.
     """
 
     def __init__(self, host: Host, disk: Disk) -> None:
@@ -80,12 +80,12 @@ class Life:
         return self.host.name
 
     def reach(self, point: str) -> None:
-        """Its code has reached a `crash_point`."""
+        """Handle the host's code reaching a `crash_point`."""
         if not self.dead and point in self.host._armed:
             self.host.reach(point)
 
     def raised(self, error: BaseException) -> None:
-        """A handler on it has raised an error that its interface does not declare."""
+        """Report an undeclared error raised by a handler on the host."""
         if not self.dead:
             self.host.raised(error)
 
@@ -94,21 +94,29 @@ class Life:
         return self.host.around_attempts(handler, client)
 
     def local(self, true_s: float, /) -> float:
-        """What the host's clock shows at a true time."""
+        """Convert a global time to the host's local time."""
         host = self.host
         return host._local_from + (true_s - host._true_from) * host._rate
 
     def true(self, local_s: float, /) -> float:
-        """When the host's clock shows that time."""
+        """Convert the host's local time to a global time."""
         return self.host.true(local_s)
 
 
 class Host:
-    """One machine of a simulated cluster. Make it with `Simulation.host`.
+    """One machine in a simulated cluster. Create it with `Simulation.host`.
 
     Attributes:
-        name: its name in URLs, such as ``tcp://name:7000``.
-        crashes: number of crashes.
+        name: the host name, for use in URLs such as `tcp://name:7000`.
+        crashes: the number of times the host has crashed.
+
+    Example:
+        ```python
+        host = simulation.host("orders", main)
+        await asyncio.sleep(1)
+        host.crash()
+        host.restart()
+        ```
     """
 
     def __init__(
@@ -133,41 +141,46 @@ class Host:
 
     @property
     def is_up(self) -> bool:
-        """Whether it has power, which a paused host has."""
+        """Whether the host has power. A paused host is still up."""
         return self._life is not None
 
     @property
     def disk(self) -> Disk:
-        """Its disk, which keeps synced data over a crash. Code of the host can use it only until the next crash."""
+        """The host's disk.
+
+        Synced data survives a crash, but the host's code must get this property again afterwards.
+        """
         life = current_host()
         return life.disk if isinstance(life, Life) and life.host is self else self._disk
 
     # ------------------------------------------------------------------------------------------- the clock
 
     def local(self, true_s: float) -> float:
-        """What its clock shows at a true time."""
+        """Convert a global time to this host's local time."""
         return self._local_from + (true_s - self._true_from) * self._rate
 
     def true(self, local_s: float) -> float:
-        """When its clock shows that time."""
+        """Convert this host's local time to a global time."""
         return self._true_from + (local_s - self._local_from) / self._rate
 
     def drift(self, rate: float) -> None:
-        """Let its clock run at `rate` seconds per true second from now on; 1 is correct."""
+        """Set the host's clock to advance by `rate` seconds per global second. A rate of 1 is accurate."""
         if not rate > 0:
-            raise ValueError(f"rate={rate!r} must be above 0: a clock does not stand still or go back")
+            raise ValueError(f"rate={rate!r} must be above 0")
         now = self._loop.global_time()
         self._local_from, self._true_from, self._rate = self.local(now), now, rate
         if self._life is not None:
             self._loop.clock_changed(self._life)
 
-    # ------------------------------------------------------------------------------------------ life and death
+    # ------------------------------------------------------------------------------------------ lifecycle
 
     def run(self, main: Main) -> asyncio.Future[Any]:
-        """Run `main(host)` on it, now and after each restart; switch it on if it is off.
+        """Run `main(host)` on this host, now and after each restart. The host is powered on if necessary.
 
-        Returns a future for the result of this run, which fails with `Crashed` after a crash. An error that `main`
-        raises fails the whole simulation.
+        An exception raised by `main` fails the whole simulation.
+
+        Returns:
+            A future for the result of this run. It raises `Crashed` if the host crashes first.
         """
         self._main = main
         result = self._start(main, f"main of {self.name}")
@@ -175,7 +188,10 @@ class Host:
         return result
 
     def call(self, function: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
-        """Run one coroutine function on it, such as a client's calls. Its errors are raised to the caller only."""
+        """Run a coroutine function once on this host, and return a future for its result.
+
+        Unlike with `run`, an exception is raised through the future and does not fail the simulation.
+        """
         return self._start(lambda _: function(), f"call on {self.name}")
 
     def _start(self, main: Main, name: str) -> asyncio.Future[Any]:
@@ -200,10 +216,10 @@ class Host:
             self._watcher.failed(self.name, error)
 
     def crash(self, *, torn: bool = True, bit_rot: float | None = None) -> None:
-        """Cut its power: its connections vanish, and its disk keeps only what was synced.
+        """Cut the host's power. Its connections disappear, and its disk may lose any unsynced data.
 
-        `torn` and `bit_rot` are those of `Disk.crash`. None of its code runs any more: no ``finally``, no callback, and
-        no ``__del__``.
+        None of its code runs afterwards, including `finally` blocks, callbacks and `__del__` methods. `torn` and
+        `bit_rot` are passed to `Disk.crash`.
         """
         life = self._life
         if life is None:
@@ -226,7 +242,7 @@ class Host:
         for result in [*life.results]:
             if not result.done():  # one that has just ended is only removed in the next turn
                 result.set_exception(Crashed(f"{self.name} crashed"))
-                result.exception()  # there may be nobody who waits for it
+                result.exception()  # mark the exception as retrieved
 
     def _cut_power(self, life: Life) -> None:
         gc.collect()  # finalizers of earlier garbage may still run
@@ -235,16 +251,17 @@ class Host:
         life.left += [*self._network.cut(self.name), *self._loop.bury(life)]
 
     def crash_at(self, point: str) -> asyncio.Future[None]:
-        """Let it crash when its code next reaches ``crash_point(point)``. The future is done after the crash.
+        """Crash the host when its code next reaches `crash_point(point)`.
 
-        Cancel the future to let the code pass.
+        Returns:
+            A future that completes after the crash. Cancel it to prevent the crash.
         """
         crashed: asyncio.Future[None] = self._loop.create_future()
         self._armed.setdefault(point, []).append(crashed)
         return crashed
 
     def reach(self, point: str) -> None:
-        """Its code has reached a crash point. Raises PowerLoss if it is to crash there; see `crash_at`."""
+        """Handle the host's code reaching a crash point. Raises `PowerLoss` if `crash_at` was called for it."""
         waiting = [crashed for crashed in self._armed.pop(point, ()) if not crashed.done()]
         life = self._life
         if life is None or not waiting:
@@ -255,7 +272,7 @@ class Host:
         raise PowerLoss(point)
 
     def raised(self, error: BaseException) -> None:
-        """A handler on it has raised an error that its interface does not declare."""
+        """Report an undeclared error raised by a handler on this host."""
         self._watcher.raised(self.name, error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
@@ -273,31 +290,36 @@ class Host:
         self._disk.close()
 
     def restart(self) -> asyncio.Future[Any]:
-        """Switch it on again after a crash, and run its main function. Raises RuntimeError if it is up."""
+        """Power the host on after a crash or stop, and run its main function again.
+
+        Raises:
+            RuntimeError: if the host is already up or has no main function.
+        """
         if self._life is not None:
             raise RuntimeError(f"{self.name} is up; crash() or stop() it first")
         if self._main is None:
-            raise RuntimeError(f"{self.name} never ran anything; give it a main with run(main)")
+            raise RuntimeError(f"{self.name} has no main function; call run(main) first")
         self._watcher.saw("restart", self.name)
         return self.run(self._main)
 
     def pause(self) -> None:
-        """Stop its processor, as SIGSTOP does. The network still delivers into its buffers."""
+        """Suspend the host, as SIGSTOP does. The network still delivers data to its buffers."""
         if self._life is not None and not self._paused:
             self._paused = True
             self._watcher.saw("pause", self.name)
             self._loop.hold(self._life)
 
     def resume(self) -> None:
-        """Continue after `pause`."""
+        """Resume the host after `pause`."""
         if self._life is not None and self._paused:
             self._paused = False
             self._watcher.saw("resume", self.name)
             self._loop.release(self._life)
 
     async def stop(self) -> None:
-        """Cancel all that runs on it, wait for the end, as with SIGTERM, and switch it off. Call it from outside the
-        host.
+        """Shut the host down gracefully, as SIGTERM does: cancel its tasks, wait for them, and power it off.
+
+        Call this from outside the host.
         """
         life = self._life
         if life is None:
@@ -321,8 +343,8 @@ class Host:
 
 
 def _forget(task: asyncio.Task[Any]) -> Callable[[], object]:
-    """Remove a task from asyncio's books. Returns the function that closes its coroutine."""
-    task._log_destroy_pending = False  # type: ignore[attr-defined]  # that is meant
+    """Unregister a task from asyncio, and return the function that closes its coroutine."""
+    task._log_destroy_pending = False  # type: ignore[attr-defined]  # the task is dropped on purpose
     asyncio.tasks._unregister_task(task)
     return task.get_coro().close
 

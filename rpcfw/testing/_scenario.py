@@ -24,26 +24,26 @@ from rpcfw.testing._simulation import Simulation
 
 Scenario: TypeAlias = Callable[[Simulation], Coroutine[Any, Any, Any]]
 
-_MOST_TOLD = 20_000
-"""Most characters of an error's text in an outcome."""
-_NOT_THEIRS = (str(Path(__file__).parents[1]), sysconfig.get_path("stdlib"), "site-packages", "<")
-"""Frames in such files are not shown as the place of an error."""
+_MAX_ERROR_CHARS = 20_000
+"""The maximum length of the error text in an outcome."""
+_LIBRARY_PATHS = (str(Path(__file__).parents[1]), sysconfig.get_path("stdlib"), "site-packages", "<")
+"""Frames in these locations are skipped when reporting where an error occurred."""
 
 
 class ScenarioError(ValueError):
-    """A target does not name a scenario. The message says why, and how to fix it."""
+    """Raised when a target does not refer to a valid scenario."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SeedOutcome:
-    """The outcome of one seed.
+    """The outcome of running a scenario with one seed.
 
     Attributes:
         seed: the seed.
-        error: None for success; or a line with the error and its place, then the traceback.
-        digest: of the trace, which is equal for equal runs.
-        events: number of events in the trace.
-        virtual_s: duration in simulated seconds.
+        error: None on success. Otherwise, a line with the error and its location, followed by the traceback.
+        digest: the digest of the trace. Identical runs have the same digest.
+        events: the number of events in the trace.
+        virtual_s: the duration in simulated seconds.
     """
 
     seed: int
@@ -54,18 +54,18 @@ class SeedOutcome:
 
     @property
     def first_line(self) -> str:
-        """The error in one line; empty without an error."""
+        """The first line of the error, or an empty string on success."""
         return (self.error or "").partition("\n")[0]
 
 
 class Played(NamedTuple):
-    """A run that has ended: its simulation, with the trace, and its error."""
+    """A finished run: its simulation, including the trace, and its error if it failed."""
 
     simulation: Simulation
     error: BaseException | None
 
     def outcome(self) -> SeedOutcome:
-        """The outcome of the run, without references to the simulation."""
+        """Return the outcome of the run, without references to the simulation."""
         trace = self.simulation.trace
         error = None if self.error is None else in_words(self.error)
         return SeedOutcome(
@@ -74,33 +74,35 @@ class Played(NamedTuple):
 
 
 def find(target: str) -> Scenario:
-    """The scenario named by ``module:function`` or ``file.py:function``. Adds the current folder to `sys.path`.
+    """Import the scenario named by `module:function` or `file.py:function`. Adds the working directory to `sys.path`.
 
     Raises:
-        ScenarioError: there is none, or its module cannot be imported.
+        ScenarioError: if the scenario does not exist or its module cannot be imported.
     """
     where, _, name = target.partition(":")
     if not where or not name:
-        raise ScenarioError(f"{target!r} names no scenario; write module:function or file.py:function")
+        raise ScenarioError(
+            f"{target!r} is not a valid scenario target; use module:function or file.py:function"
+        )
     module = _import(where)
     scenario = vars(module).get(name)
     if scenario is None:
         known = ", ".join(f"{where}:{name}" for name, value in vars(module).items() if _fits(value, module))
         raise ScenarioError(
-            f"{where} has no {name!r}; " + (f"it has {known}" if known else "it has no scenario at all")
+            f"{where} has no {name!r}; " + (f"it has {known}" if known else "it defines no scenarios")
         )
     try:
         signature_of(scenario).bind(None)
     except (TypeError, ValueError):
         raise ScenarioError(
-            f"{target} is no scenario: write it as `async def {name}(simulation: Simulation) -> None`"
+            f"{target} is not a scenario; define it as `async def {name}(simulation: Simulation) -> None`"
         ) from None
     found: Scenario = scenario
     return found
 
 
 def play(scenario: Scenario, seed: int) -> Played:
-    """Run a scenario with one seed. The result has its error; only KeyboardInterrupt is raised."""
+    """Run a scenario with one seed. Errors other than `KeyboardInterrupt` are returned in the result."""
     with steady_garbage():
         simulation = Simulation(seed)
         try:
@@ -114,9 +116,9 @@ def play(scenario: Scenario, seed: int) -> Played:
 
 @contextlib.contextmanager
 def many_runs() -> Iterator[Callable[[], object]]:
-    """A context manager for many runs in a row. Call the function that it returns between them, to collect garbage.
+    """Prepare for many consecutive runs, and yield a function that collects garbage between them.
 
-    Objects from before the first run are excluded, so that this is quick in a process with many modules.
+    Existing objects are frozen, so collection stays fast in a process with many modules.
     """
     gc.freeze()
     try:
@@ -126,21 +128,21 @@ def many_runs() -> Iterator[Callable[[], object]]:
 
 
 def in_words(error: BaseException) -> str:
-    """A line with the error and its place, the rest of its message, then the traceback, up to a limit."""
+    """Format an error as a summary line with its location, the rest of its message, and the traceback."""
     cause = error
     while isinstance(cause, BaseExceptionGroup) and len(cause.exceptions) == 1:
-        cause = cause.exceptions[0]  # that of a TaskGroup, whose message only has a number
+        cause = cause.exceptions[0]  # unwrap a TaskGroup's error, whose message only has a count
     frames = traceback.extract_tb(cause.__traceback__)
-    theirs = [frame for frame in frames if not any(part in frame.filename for part in _NOT_THEIRS)]
+    user_frames = [frame for frame in frames if not any(part in frame.filename for part in _LIBRARY_PATHS)]
     first, *rest = str(cause).splitlines() or [""]
     place = ""
     if frames:
-        frame = (theirs or frames)[-1]
+        frame = (user_frames or frames)[-1]
         place = f" ({Path(frame.filename).name}:{frame.lineno})"
         first = first or frame.line or ""
     head = f"{type(cause).__name__}: {first}" if first else type(cause).__name__
     trace = "".join(traceback.format_exception(error)).rstrip()
-    return "\n".join([f"{head}{place}", *rest, "", trace])[:_MOST_TOLD]
+    return "\n".join([f"{head}{place}", *rest, "", trace])[:_MAX_ERROR_CHARS]
 
 
 def _fits(value: Any, module: ModuleType) -> bool:
@@ -161,10 +163,12 @@ def _import(where: str) -> ModuleType:
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise ScenarioError(
-                f"there is no module {error.name!r} in {Path.cwd()} nor installed; name a module or a file"
+                f"there is no module {error.name!r} in {Path.cwd()} or the installed packages"
             ) from error
         raise ScenarioError(f"{where} cannot be imported: {in_words(error).partition(chr(10))[0]}") from error
     found = Path(module.__file__ or "").resolve()
     if path is not None and found not in (path, path / "__init__.py"):
-        raise ScenarioError(f"{where} cannot be imported: {name} is the name of {found} too; rename the file")
+        raise ScenarioError(
+            f"{where} cannot be imported: the name {name} conflicts with {found}; rename the file"
+        )
     return module

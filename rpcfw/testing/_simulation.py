@@ -1,7 +1,7 @@
-"""Simulation: a cluster of simulated hosts with its loop, network and trace, on which a scenario runs.
+"""`Simulation`, a cluster of simulated hosts with an event loop, a network and a trace.
 
-The scenario runs on a host named ``test``, and can make calls like any client. It crashes, separates and pauses other
-hosts through the simulation, which also implements the cluster of a `Nemesis`.
+The scenario runs on a host named `test` and can make calls like any client. It uses the simulation to crash, partition
+and pause other hosts. The simulation is also the fault target of a `Nemesis`.
 """
 
 from __future__ import annotations
@@ -31,23 +31,36 @@ SCENARIO = "test"
 
 
 class Simulation:
-    """One run.
+    """A simulated cluster that runs one scenario in virtual time.
+
+    You usually get one from `simulate` or from the `simulation` pytest fixture.
 
     Args:
-        seed: of all randomness; the same seed gives the same run.
-        permute: run ready tasks in a random order.
-        conditions: of the network.
-        limit_s: virtual seconds after which the run fails.
-        keep_events: number of events that the trace keeps in memory.
+        seed: the seed for all randomness. The same seed produces the same run.
+        permute: whether to run ready tasks in a random order.
+        conditions: the default network conditions.
+        limit_s: the virtual time in seconds after which the run fails, or None for no limit.
+        keep_events: the number of trace events to keep in memory.
 
     Attributes:
         loop: the event loop.
-        network: the network under it.
-        trace: the record of events.
-        rng: source of randomness for the scenario.
-        hosts: by name.
-        schedules: the faults that were injected, for reports of failures.
-        fails_on: types of errors that end the run when a handler raises them; none by default.
+        network: the simulated network.
+        trace: the recorded events.
+        rng: a seeded random generator for the scenario.
+        hosts: the hosts by name.
+        schedules: the fault schedules injected so far, which are shown in failure reports.
+        fails_on: exception types that fail the run if a handler raises them. Empty by default.
+
+    Example:
+        ```python
+        async def scenario(simulation: Simulation) -> None:
+            simulation.host("orders", main)
+            await asyncio.sleep(1)
+            await simulation.crash("orders")
+            await simulation.restart("orders")
+
+        Simulation(seed=1).run(scenario)
+        ```
     """
 
     def __init__(
@@ -74,11 +87,11 @@ class Simulation:
 
     @property
     def elapsed_s(self) -> float:
-        """True seconds since the start."""
+        """The virtual time since the start, in seconds."""
         return self.loop.global_time() - START_S
 
     def host(self, name: str, main: Main | None = None) -> Host:
-        """The host of that name, which is created at the first call. With `main` it runs that at once."""
+        """Return the host with this name, creating it if necessary. If you pass `main`, the host starts running it."""
         host = self.hosts.get(name)
         if host is None:
             host = Host(name, self.loop, self.network, self.loop.rng(f"disk of {name}"), self)
@@ -88,9 +101,9 @@ class Simulation:
         return host
 
     def run(self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
-        """Run a scenario, cancel the tasks that it leaves, and return its result. Call it once.
+        """Run a scenario and return its result. Remaining tasks are cancelled. You can only call this once.
 
-        The `random` module is seeded during the run, and restored afterwards.
+        The `random` module is seeded during the run and restored afterwards.
         """
         _refuse_in_coroutines()
         before = random.getstate()
@@ -116,22 +129,22 @@ class Simulation:
             raise failure.result()
         return await playing
 
-    # ------------------------------------------------------------------------------- what happens to the cluster
+    # ------------------------------------------------------------------------------- faults
 
     async def crash(self, host: str) -> None:
         """Cut a host's power."""
         self.hosts[host].crash()
 
     async def restart(self, host: str) -> None:
-        """Switch a host on again after a crash."""
+        """Restart a host after a crash."""
         self.hosts[host].restart()
 
     def crash_at(self, host: str, point: str) -> None:
-        """Cut a host's power when its code next reaches this `crash_point`."""
+        """Crash a host when its code next reaches this `crash_point`."""
         self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
-        """Remove the crash points of a host, and switch it on again if it is down; whether it was."""
+        """Remove a host's crash points, restart the host if it is down, and return whether it was down."""
         for crashed in self._waiting.pop(host, ()):
             crashed.cancel()
         was_down = not self.hosts[host].is_up
@@ -140,38 +153,38 @@ class Simulation:
         return was_down
 
     def pause(self, host: str) -> None:
-        """Stop a host's processor."""
+        """Suspend a host, as SIGSTOP does."""
         self.hosts[host].pause()
 
     def resume(self, host: str) -> None:
-        """Continue after `pause`."""
+        """Resume a paused host."""
         self.hosts[host].resume()
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool = False) -> None:
-        """Lose all messages between two groups of hosts, or with `one_way` only those from the first."""
+        """Drop all messages between two groups of hosts, or only those from `group_a` if `one_way` is set."""
         self.network.partition(group_a, group_b, one_way)
 
     def heal(self, group_a: Group = (), group_b: Group = ()) -> None:
-        """Let messages pass between two groups again, both ways; between all hosts when none are given."""
+        """Restore communication between two groups in both directions, or between all hosts by default."""
         self.network.heal(group_a, group_b)
 
     def slow(self, host: str, factor: float) -> None:
-        """Make a host's network slower by this factor; 1 is normal."""
+        """Slow down a host's network by a factor, where 1 is normal."""
         self.network.slow(host, factor)
 
     def drift(self, host: str, rate: float) -> None:
-        """Let a host's clock run at this rate, in seconds per true second; 1 is correct."""
+        """Set a host's clock to advance by `rate` seconds per global second. A rate of 1 is accurate."""
         self.hosts[host].drift(rate)
 
     def lossy(self, probability: float) -> None:
-        """Lose additional messages everywhere with this probability; 0 is normal."""
+        """Drop additional messages on the whole network with this probability. Pass 0 to stop."""
         self.network.lossy(probability)
 
     def duplicate_calls(self, probability: float, after_s: Delay | float = LATER_S) -> None:
-        """Let unary calls arrive twice with this probability, as if their client had repeated them; 0 is normal.
+        """Deliver unary calls twice with this probability, as if the client had retried them. Pass 0 to stop.
 
-        The second one comes `after_s` later over another connection, whatever has happened to the first one and its
-        client.
+        The duplicate arrives `after_s` later over a separate connection, regardless of what happened to the original
+        call or its client.
         """
         if not 0 <= probability <= 1:
             raise ValueError(f"probability={probability!r} must be 0.0 to 1.0")
@@ -182,7 +195,7 @@ class Simulation:
         return self._duplicates.around_attempts(handler, client)
 
     def record(self, kind: str, host: str, text: str = "") -> None:
-        """Record a fault, for the nemesis or a scenario. Its effects are recorded where they occur."""
+        """Add a note about a fault to the trace. The fault's effects are recorded separately."""
         self.trace.record("note", host, f"{kind}: {text}" if text else kind)
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
@@ -190,22 +203,22 @@ class Simulation:
         self.trace.record(kind, host, text)
 
     def failed(self, host: str, error: BaseException) -> None:
-        """End the run with an error of the main function of a host."""
+        """Fail the run with an error raised by a host's main function."""
         self.trace.record("failed", host, f"{type(error).__name__}: {error}")
         if self._failure is not None and not self._failure.done():
             self._failure.set_result(error)
 
     def raised(self, host: str, error: BaseException) -> None:
-        """A handler has raised an error that its interface does not declare: end the run if `fails_on` has its type."""
+        """Fail the run if a handler's undeclared error matches `fails_on`."""
         if isinstance(error, self.fails_on):
             self.failed(host, error)
 
     def faults(self) -> str:
-        """The schedules that were injected, as text for `Schedule.parse`; empty without any."""
+        """Return the injected schedules as text for `Schedule.parse`, or an empty string if there are none."""
         return "\n\n".join(str(schedule) for schedule in self.schedules)
 
     def inject(self, schedule: Schedule) -> asyncio.Task[None]:
-        """Begin to inject the faults of a schedule. The task ends when the last one has been undone."""
+        """Start injecting the faults of a schedule, and return a task that finishes after the last one is undone."""
         self.schedules.append(schedule)
         run = Nemesis().run(self, schedule)
         return self.loop.create_task(run, name="nemesis", context=context_on(None))
@@ -219,9 +232,25 @@ def simulate(
     conditions: Conditions | None = None,
     limit_s: float | None = 86_400.0,
 ) -> T:
-    """Run a scenario on a new cluster. The same seed gives the same run.
+    """Run a scenario on a new simulated cluster and return its result.
 
-    Errors of the scenario are raised with a note that has the seed and the faults that were injected.
+    If the scenario raises an exception, a note with the seed and the injected faults is added to it.
+
+    Args:
+        scenario: an async function that takes a `Simulation`.
+        seed: the seed for all randomness. The same seed produces the same run.
+        permute: whether to run ready tasks in a random order.
+        conditions: the default network conditions.
+        limit_s: the virtual time in seconds after which the run fails, or None for no limit.
+
+    Example:
+        ```python
+        async def scenario(simulation: Simulation) -> float:
+            await asyncio.sleep(3600)
+            return simulation.elapsed_s
+
+        assert simulate(scenario, seed=1) == 3600
+        ```
     """
     _refuse_in_coroutines()
     simulation = Simulation(seed, permute=permute, conditions=conditions, limit_s=limit_s)
@@ -236,5 +265,5 @@ def simulate(
 def _refuse_in_coroutines() -> None:
     if asyncio._get_running_loop() is not None:
         raise RuntimeError(
-            "a simulation runs a loop of its own: run it from synchronous code, not from a coroutine"
+            "a simulation has its own event loop; run it from synchronous code, not from a coroutine"
         )

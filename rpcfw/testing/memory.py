@@ -1,6 +1,6 @@
-"""in_memory: a server and its client in one process, connected in memory, for simple tests of a service.
+"""`in_memory`, which connects a server and a client in one process for simple service tests.
 
-There are no ports, no files and no network, real or simulated. It runs on any loop.
+It uses no ports, files or network, whether real or simulated, and runs on any event loop.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rpcfw.transport import MemoryTransport
 __all__ = ["in_memory"]
 
 _QUIET = rpcfw.Limits(block_threshold_s=None)
-"""Without the watchdog, which is a thread."""
+"""Disables the watchdog, which runs in a thread."""
 
 
 @contextlib.asynccontextmanager
@@ -31,19 +31,24 @@ async def in_memory(
     timeout_s: float | None = 10.0,
     observers: Sequence[rpcfw.Observer] = (),
 ) -> AsyncIterator[rpcfw.Client]:
-    """A context manager that serves implementations, and returns a client.
+    """Serve implementations in memory and yield a client that is connected to them.
 
-        async with in_memory(Shop()) as client:
-            assert await client.stub(Orders).get(7) == Order(7)
+    The server runs in development mode, so the client receives the tracebacks of unexpected errors.
 
     Args:
-        implementations: as for `rpcfw.serve`. The client gets the tracebacks of unexpected errors.
-        middleware: the server's.
-        client_middleware: the client's, with the retries that `rpcfw.connect` gives it.
-        retry: the client's, as for `rpcfw.connect`.
-        limits: the server's; by default without the watchdog.
-        timeout_s: the default timeout of unary calls.
-        observers: are told of each call by the server and by the client.
+        *implementations: the service implementations, as for `rpcfw.serve`.
+        middleware: the server middleware.
+        client_middleware: the client middleware. Retries are added as in `rpcfw.connect`.
+        retry: the client's retry policy, as for `rpcfw.connect`.
+        limits: the server limits. By default, the watchdog is disabled.
+        timeout_s: the default timeout for unary calls, in seconds.
+        observers: observers that are attached to both the server and the client.
+
+    Example:
+        ```python
+        async with in_memory(Shop()) as client:
+            assert await client.stub(Orders).get(7) == Order(7)
+        ```
     """
     transports = {"mem": MemoryTransport()}
     server = rpcfw.serve(

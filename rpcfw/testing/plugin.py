@@ -1,4 +1,4 @@
-"""The pytest plugin under the name that it had first, for ``-p rpcfw.testing.plugin``. It lives in `pytest_rpcfw`."""
+"""An alias of the `pytest_rpcfw` plugin under its original name, for `-p rpcfw.testing.plugin`."""
 
 from pytest_rpcfw import (
     pytest_addoption,

@@ -1,14 +1,16 @@
-"""Checks for registries: what every registry must do, also one of your own.
+"""Contract tests that every registry must pass. Use them to test your own registry.
 
-A check is an async function that takes a *place*: a store, and a way to reach it. It raises an AssertionError that says
-what is wrong. With pytest::
+Each test is an async function that takes a `Place`, a test environment that provides a store and registries connected
+to it. A failing test raises `AssertionError`. With pytest:
 
-    @pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
-    async def test_contract(check, place):
-        await check(place)
+```python
+@pytest.mark.parametrize("check", registry_contract.ALL, ids=registry_contract.name_of)
+async def test_contract(check, place):
+    await check(place)
+```
 
-Waits end after the place's `patience_s`, in the time of the running loop, so that a store in memory can be checked in
-virtual time.
+Waits time out after `place.patience_s` on the running loop's clock, so an in-memory store can be tested in virtual
+time.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ _TURNS = 12
 
 
 def name_of(check: Callable[..., Any]) -> str:
-    """A check's name, for the ``ids`` of a parametrized test."""
+    """Return the name of a contract test, for the `ids` argument of `pytest.mark.parametrize`."""
     return check.__name__
 
 
@@ -75,7 +77,7 @@ def name_of(check: Callable[..., Any]) -> str:
 
 
 async def a_watch_shows_what_is_offered(place: Offers) -> None:
-    """At once, with its weight."""
+    """Check that a new watch immediately yields the existing servers with their weights."""
     one, two = _plain(7001, 100), _plain(7002, 7)
     await place.offer(ORDERS, [one, two])
     async with watching(place) as (registry, watch):
@@ -84,7 +86,7 @@ async def a_watch_shows_what_is_offered(place: Offers) -> None:
 
 
 async def a_watch_shows_each_change(place: Offers) -> None:
-    """After a new server, one that leaves, and another weight, each in a full snapshot."""
+    """Check that adding, removing and reweighting a server each yield a full snapshot."""
     one, two = _plain(7001, 100), _plain(7002, 7)
     await place.offer(ORDERS, [one])
     async with watching(place) as (_, watch):
@@ -98,7 +100,7 @@ async def a_watch_shows_each_change(place: Offers) -> None:
 
 
 async def what_is_offered_is_of_its_service(place: Offers) -> None:
-    """Servers of one service are not listed for another."""
+    """Check that the servers of one service are not listed for another."""
     one, two = _plain(7001, 100), _plain(7002, 100)
     await place.offer(ORDERS, [one])
     await place.offer(STOCK, [two])
@@ -108,13 +110,13 @@ async def what_is_offered_is_of_its_service(place: Offers) -> None:
 
 
 async def a_reader_refuses_registrations(place: Offers) -> None:
-    """With FAILED_PRECONDITION and a message."""
+    """Check that a read-only registry rejects registrations with FAILED_PRECONDITION and a message."""
     async with opened(place) as registry:
         await refused(place, enter(registry, registration()), Code.FAILED_PRECONDITION)
 
 
 async def closing_a_reader_ends_its_watches(place: Offers) -> None:
-    """Watches that have begun, and later ones."""
+    """Check that closing a read-only registry ends both existing and later watches."""
     await place.offer(ORDERS, [_plain(7001, 100)])
     await _closing_ends_watches(place, 1)
 
@@ -127,14 +129,14 @@ def _plain(port: int, weight: int) -> Endpoint:
 
 
 async def a_watch_before_any_registration_shows_nobody(place: Place) -> None:
-    """There is an empty snapshot, not silence."""
+    """Check that watching a service without servers yields an empty snapshot."""
     async with watching(place) as (registry, watch):
         await watch.until()
         ensure(not registry.problem, f"problem is {registry.problem!r} although the store is healthy")
 
 
 async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
-    """Labels, weight, version, instance and start."""
+    """Check that a registration appears with all of its fields, and disappears when its block exits."""
     entry = registration(weight=30)
     async with watching(place) as (registry, watch):
         await watch.until()
@@ -144,7 +146,7 @@ async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
 
 
 async def another_process_sees_a_registration(place: Place) -> None:
-    """A later watch gets it at once."""
+    """Check that both existing and new watches of other registries see a registration."""
     entry = registration()
     async with opened(place) as server, watching(place) as (_, early):
         await early.until()
@@ -156,7 +158,7 @@ async def another_process_sees_a_registration(place: Place) -> None:
 
 
 async def two_servers_of_a_service_are_both_shown(place: Place) -> None:
-    """Each snapshot is full, and when one server leaves the other stays."""
+    """Check that snapshots list both servers, and that one remains when the other deregisters."""
     one, two = registration(7001), registration(7002, zone="b")
     async with opened(place) as first, opened(place) as second, watching(place) as (_, watch):
         await watch.until()
@@ -168,7 +170,7 @@ async def two_servers_of_a_service_are_both_shown(place: Place) -> None:
 
 
 async def two_services_do_not_mix(place: Place) -> None:
-    """Even if both are at one endpoint."""
+    """Check that two services are kept separate even if they share an endpoint."""
     order, stock = registration(7001), registration(7001, service=STOCK)
     async with (
         opened(place) as server,
@@ -184,7 +186,7 @@ async def two_services_do_not_mix(place: Place) -> None:
 
 
 async def another_weight_or_label_is_a_change(place: Place) -> None:
-    """A later registration of an endpoint replaces the earlier one, whose end then changes nothing."""
+    """Check that a new registration replaces an earlier one of the same endpoint, and outlasts it."""
     async with opened(place) as server, watching(place) as (_, watch):
         before, after = contextlib.AsyncExitStack(), contextlib.AsyncExitStack()
         async with after, before:
@@ -195,16 +197,15 @@ async def another_weight_or_label_is_a_change(place: Place) -> None:
             await after.enter_async_context(server.register(registration(weight=10, zone="b")))
             await watch.until(registration(weight=10, zone="b"))
             await before.aclose()
-            async with server.register(
-                registration(7002)
-            ):  # so that the effects of leaving would show before this
+            # Any effect of the deregistration appears before this registration does.
+            async with server.register(registration(7002)):
                 last = registration(weight=10, zone="b")
                 await watch.until(last, registration(7002), always=last)
         await watch.until()
 
 
 async def leaving_takes_back_only_ones_own(place: Place) -> None:
-    """It does not remove what the next process has registered for the same endpoint meanwhile."""
+    """Check that deregistering does not remove another process's newer registration of the same endpoint."""
     old, new = registration(weight=100), registration(weight=10)
     async with opened(place) as first, opened(place) as second, watching(place) as (_, watch):
         leaving = contextlib.AsyncExitStack()
@@ -213,15 +214,14 @@ async def leaving_takes_back_only_ones_own(place: Place) -> None:
         async with second.register(new):
             await watch.until(new)
             await leaving.aclose()
-            async with first.register(
-                registration(7002)
-            ):  # so that the effects of leaving would show before this
+            # Any effect of the deregistration appears before this registration does.
+            async with first.register(registration(7002)):
                 await watch.until(new, registration(7002), always=new)
         await watch.until()
 
 
 async def a_slow_watcher_sees_the_last_state(place: Place) -> None:
-    """Changes made while it was busy come in a few snapshots, and the last one is correct."""
+    """Check that a watcher that falls behind eventually receives the current state."""
     last = registration(7002)
     async with opened(place) as server, watching(place) as (_, slow), watching(place) as (_, quick):
         await slow.until()
@@ -235,7 +235,7 @@ async def a_slow_watcher_sees_the_last_state(place: Place) -> None:
 
 
 async def two_watchers_see_the_same(place: Place) -> None:
-    """Two watches of one registry are independent."""
+    """Check that two watches of one registry are independent."""
     entry = registration()
     async with watching(place) as (registry, one):
         other = Watch(place, registry)
@@ -248,7 +248,7 @@ async def two_watchers_see_the_same(place: Place) -> None:
 
 
 async def services_lists_what_is_offered(place: Place) -> None:
-    """Each service once, and none after its servers have left."""
+    """Check that `services` lists each service once, and only while it has servers."""
     async with opened(place) as server, opened(place) as reader:
         await soon_services(place, reader)
         async with server.register(registration(7001)), server.register(registration(7002)):
@@ -259,7 +259,7 @@ async def services_lists_what_is_offered(place: Place) -> None:
 
 
 async def a_block_that_raises_takes_back_as_well(place: Place) -> None:
-    """The error is raised unchanged."""
+    """Check that an exception in a `register` block propagates unchanged and deregisters the server."""
     entry = registration()
     async with watching(place) as (registry, watch):
         try:
@@ -272,7 +272,7 @@ async def a_block_that_raises_takes_back_as_well(place: Place) -> None:
 
 
 async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
-    """At any point of the registration."""
+    """Check that cancelling at any point during registration leaves nothing registered."""
     marker = registration(7999)
     async with opened(place) as server, watching(place) as (_, watch):
 
@@ -286,20 +286,23 @@ async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
                 await asyncio.sleep(0)
             task.cancel()
             await asyncio.wait([task])
-            ensure(task.cancelled(), f"cancelled after {turns} turns, it ended with {task!r}")
+            ensure(
+                task.cancelled(),
+                f"the task was cancelled after {turns} loop iterations but ended as {task!r}",
+            )
         async with server.register(marker):
             await watch.until(marker)
         await watch.until()
 
 
 async def closing_ends_watches_and_leaves_no_task(place: Place) -> None:
-    """Watches that wait, that have begun, and later ones."""
+    """Check that closing a registry ends waiting, idle and later watches, and leaves no tasks."""
     async with opened(place) as server, server.register(registration()):
         await _closing_ends_watches(place, 1)
 
 
 async def closing_takes_back_what_is_registered(place: Place) -> None:
-    """Leaving the block afterwards raises no error."""
+    """Check that closing a registry deregisters its servers, and that their blocks then exit without an error."""
     async with watching(place) as (_, watch):
         server = place.open()
         async with server.register(registration()):
@@ -323,14 +326,14 @@ async def _closing_ends_watches(place: Place, size: int) -> None:
     if not done:
         waiter.cancel()
         await asyncio.wait([waiter])
-        raise AssertionError("a watch goes on although its registry is closed")
+        raise AssertionError("a watch continued after its registry was closed")
     await waiter
     await ended(idle)
     await ended(Watch(place, registry))
     await soon(place, lambda: not tasks_here() - before, "the end of all tasks of a closed registry")
 
 
-# ------------------------------------------------------------------------------------------------ all of it
+# ------------------------------------------------------------------------------------------------ test groups
 
 WATCHING: tuple[Check[Offers], ...] = (
     a_watch_shows_what_is_offered,
@@ -339,7 +342,7 @@ WATCHING: tuple[Check[Offers], ...] = (
     a_reader_refuses_registrations,
     closing_a_reader_ends_its_watches,
 )
-"""Checks for registries that only read."""
+"""Contract tests for read-only registries."""
 
 REGISTERING: tuple[Check[Place], ...] = (
     a_watch_before_any_registration_shows_nobody,
@@ -357,7 +360,7 @@ REGISTERING: tuple[Check[Place], ...] = (
     closing_ends_watches_and_leaves_no_task,
     closing_takes_back_what_is_registered,
 )
-"""Checks for registries where servers register."""
+"""Contract tests for registries that accept registrations."""
 
 ALL: tuple[Check[Store], ...] = (*REGISTERING, *LEASES, *OUTAGES)
-"""All checks."""
+"""The tests in `REGISTERING`, `LEASES` and `OUTAGES`."""

@@ -1,7 +1,7 @@
-"""Runs a scenario with many seeds in other processes, and checks that the seed alone determines a run.
+"""Runs a scenario with many seeds in worker processes, and checks that runs are deterministic.
 
-Each process runs one seed after the other. When it dies, that is the outcome of the seed, and it is replaced. A single
-run is in `scenario`. Swarms of seeds are FoundationDB's way to test (Zhou et al., 2021, 4).
+Each worker runs one seed at a time. If a worker dies, its seed fails and the worker is replaced. `_scenario` performs a
+single run. The approach comes from FoundationDB (Zhou et al., 2021, section 4).
 """
 
 from __future__ import annotations
@@ -40,89 +40,98 @@ _HASH_SEEDS = ("1", "271828")
 
 
 class Different(AssertionError):
-    """Two runs of one seed were not equal. The message has the first difference."""
+    """Raised when two runs with the same seed differ. The message shows the first difference."""
 
 
 class Sweep:
-    """The outcomes of a scenario with many seeds, as they come. Iterate over it once.
+    """Runs a scenario with many seeds in worker processes. Iterate over it once to get the outcomes.
 
-    Leaving the iteration early ends the processes. Output of scenarios is dropped: replay a seed to see it.
+    If you stop iterating early, the workers are killed. The scenario's output is discarded; replay a seed to see it.
 
     Args:
-        target: ``module:function`` or ``file.py:function``.
-        seeds: in the order in which they begin; outcomes come in the order in which they end.
-        jobs: number of processes.
-        limit_s: real seconds after which a run is killed and counts as failed; None for no limit.
+        target: the scenario, as `module:function` or `file.py:function`.
+        seeds: the seeds to run. They start in this order, and outcomes are yielded as they finish.
+        jobs: the number of worker processes.
+        limit_s: the real time in seconds after which a run is killed and fails, or None for no limit.
 
     Raises:
-        ScenarioError: during the iteration, if the target names no scenario.
+        ScenarioError: during iteration, if the target is not a valid scenario.
+
+    Example:
+        ```python
+        for outcome in Sweep("scenarios:failover", range(1000), jobs=4):
+            if outcome.error:
+                print(outcome.seed, outcome.first_line)
+        ```
     """
 
     def __init__(
         self, target: str, seeds: Iterable[int], *, jobs: int = 1, limit_s: float | None = LIMIT_S
     ) -> None:
         if jobs < 1:
-            raise ValueError(f"jobs={jobs} runs nothing: give at least 1")
+            raise ValueError(f"jobs={jobs} must be at least 1")
         if limit_s is not None and not limit_s > 0:
             raise ValueError(f"limit_s={limit_s!r} must be above 0, or None for no limit")
         self.target = target
         self.jobs = jobs
         self.limit_s = math.inf if limit_s is None else limit_s
         self._seeds = iter(seeds)
-        self._players: dict[Connection, _Player] = {}
+        self._workers: dict[Connection, _Worker] = {}
 
     @property
     def playing(self) -> list[int]:
         """The seeds that are running now."""
-        return sorted(player.seed for player in self._players.values())
+        return sorted(worker.seed for worker in self._workers.values())
 
     def __iter__(self) -> Iterator[SeedOutcome]:
         try:
             while self._fill():
-                for connection in wait(list(self._players), self._patience_s()):
+                for connection in wait(list(self._workers), self._patience_s()):
                     assert isinstance(connection, Connection)
-                    player = self._players[connection]
-                    outcome = player.take()
+                    worker = self._workers[connection]
+                    outcome = worker.take()
                     if outcome is None:
                         continue
-                    following = next(self._seeds, None) if player.is_fit else None
+                    following = next(self._seeds, None) if worker.is_fit else None
                     if following is None:
-                        self._players.pop(connection).end()
+                        self._workers.pop(connection).end()
                     else:
-                        player.begin(following)
+                        worker.begin(following)
                     yield outcome
-                for player in [player for player in self._players.values() if player.took_s() > self.limit_s]:
-                    self._players.pop(player.connection).end()
-                    yield SeedOutcome(player.seed, f"it had not ended after {self.limit_s:g} s", "", 0, 0.0)
+                for worker in [worker for worker in self._workers.values() if worker.took_s() > self.limit_s]:
+                    self._workers.pop(worker.connection).end()
+                    yield SeedOutcome(worker.seed, f"timed out after {self.limit_s:g} s", "", 0, 0.0)
         finally:
-            for player in self._players.values():
-                player.end()
+            for worker in self._workers.values():
+                worker.end()
 
     def _patience_s(self) -> float | None:
-        """How long to wait for an outcome until the first run reaches its limit."""
+        """Return the time until the oldest run reaches its limit, or None if there is no limit."""
         if self.limit_s == math.inf:
             return None
-        longest_s = max(player.took_s() for player in self._players.values())
+        longest_s = max(worker.took_s() for worker in self._workers.values())
         return max(0.0, self.limit_s - longest_s) + _LATE_S
 
     def _fill(self) -> bool:
-        """Start processes as needed. False if none runs."""
-        while len(self._players) < self.jobs and (seed := next(self._seeds, None)) is not None:
-            player = _Player(self.target)
-            player.begin(seed)
-            self._players[player.connection] = player
-        return bool(self._players)
+        """Start workers as needed, and return whether any is running."""
+        while len(self._workers) < self.jobs and (seed := next(self._seeds, None)) is not None:
+            worker = _Worker(self.target)
+            worker.begin(seed)
+            self._workers[worker.connection] = worker
+        return bool(self._workers)
 
 
 def check_same(target: str, *seeds: int) -> list[SeedOutcome]:
-    """Run each seed twice, in two processes that hash strings differently and run the seeds in opposite orders.
+    """Check that a scenario is deterministic by running each seed twice.
+
+    The two runs use separate processes, with different string hashing and opposite seed orders.
 
     Returns:
-        The outcomes by seed, including failures, which are not errors here.
+        The outcome of each seed. A failing scenario is reported in its outcome and does not raise.
 
     Raises:
-        Different: the traces of a seed differ. The message shows the first difference.
-        ScenarioError: the target names no scenario.
+        Different: if the two traces of a seed differ. The message shows the first difference.
+        ScenarioError: if the target is not a valid scenario.
     """
     one, other = _play_twice(target, seeds)
     for seed in seeds:
@@ -137,28 +146,28 @@ def check_same(target: str, *seeds: int) -> list[SeedOutcome]:
 def _play_twice(
     target: str, seeds: Sequence[int], traces: str | None = None
 ) -> tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]]:
-    """The outcomes in one process and in the other."""
+    """Run the seeds in two processes and return the outcomes from each."""
     with contextlib.ExitStack() as ends:
-        players = [_Player(target, hash_seed, traces and traces + hash_seed) for hash_seed in _HASH_SEEDS]
-        for player in players:
-            ends.callback(player.end)
+        workers = [_Worker(target, hash_seed, traces and traces + hash_seed) for hash_seed in _HASH_SEEDS]
+        for worker in workers:
+            ends.callback(worker.end)
         outcomes: tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]] = ({}, {})
         for pair in zip(seeds, reversed(seeds), strict=True):
-            for player, seed in zip(players, pair, strict=True):
-                player.begin(seed)
-            for player, seed, its in zip(players, pair, outcomes, strict=True):
-                outcome = its[seed] = player.outcome()
+            for worker, seed in zip(workers, pair, strict=True):
+                worker.begin(seed)
+            for worker, seed, its in zip(workers, pair, outcomes, strict=True):
+                outcome = its[seed] = worker.outcome()
                 if not outcome.digest:
-                    raise Different(f"seed {seed} of {target} leaves nothing to compare: {outcome.error}")
+                    raise Different(f"seed {seed} of {target} produced no trace to compare: {outcome.error}")
         return outcomes
 
 
 def _difference(target: str, seed: int) -> str:
-    """The first difference between two runs of a seed, found by running it twice more."""
+    """Run a seed twice more and describe the first difference between the traces."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-sim-") as folder:
         one, other = _play_twice(target, [seed], f"{folder}/")
         if one[seed].digest == other[seed].digest:
-            return "Alone it gives the same run twice: state that one run leaves in the process changes the next."
+            return "The seed is deterministic on its own, so state must be leaking from one run to the next."
         first, second = (
             Path(folder, hash_seed).read_text(encoding="utf-8").splitlines() for hash_seed in _HASH_SEEDS
         )
@@ -167,11 +176,11 @@ def _difference(target: str, seed: int) -> str:
     return f"The first difference:\n{where}\nLook for sets of strings, the wall clock and unseeded random numbers."
 
 
-class _Player:
-    """A process that runs seeds, as seen by the parent."""
+class _Worker:
+    """The parent's handle for a worker process that runs seeds."""
 
     def __init__(self, target: str, hash_seed: str | None = None, trace: str | None = None) -> None:
-        """With `trace`, the lines of the traces are written to that file."""
+        """Start the worker. If `trace` is set, the worker writes each run's trace to that file."""
         context = multiprocessing.get_context("spawn")
         self.connection, theirs = context.Pipe()
         self._target = target
@@ -188,42 +197,42 @@ class _Player:
 
     @property
     def is_fit(self) -> bool:
-        """Whether it can run another seed."""
+        """Whether the worker can run another seed."""
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
     def begin(self, seed: int) -> None:
-        """Let it run a seed. It may still be starting."""
+        """Send a seed to the worker, which may still be starting."""
         self.seed = seed
         self._began_s = time.monotonic()
         with contextlib.suppress(BrokenPipeError):  # `take` reports its death
             self.connection.send_bytes(json.dumps(seed).encode())
 
     def took_s(self) -> float:
-        """Real seconds since it got its seed."""
+        """Return the real time in seconds since the worker received its seed."""
         return time.monotonic() - self._began_s
 
     def take(self) -> SeedOutcome | None:
-        """Read a message: an outcome, or None if it has only become ready."""
+        """Read one message and return its outcome, or None if it only signals readiness."""
         try:
-            told: dict[str, Any] = json.loads(self.connection.recv_bytes())
+            message: dict[str, Any] = json.loads(self.connection.recv_bytes())
         except (EOFError, ConnectionResetError):
             return self._died()
-        if "refused" in told:
-            raise ScenarioError(told["refused"])
-        if "ready" in told:
+        if "refused" in message:
+            raise ScenarioError(message["refused"])
+        if "ready" in message:
             self._ready = True
             return None
         self._played += 1
-        return SeedOutcome(**told)
+        return SeedOutcome(**message)
 
     def outcome(self) -> SeedOutcome:
-        """Wait for the outcome of its seed."""
+        """Wait for the outcome of the current seed."""
         while (outcome := self.take()) is None:
             pass
         return outcome
 
     def end(self) -> None:
-        """Kill it."""
+        """Kill the worker."""
         self._process.kill()
         self._process.join()
         self.connection.close()
@@ -233,15 +242,17 @@ class _Player:
         code = self._process.exitcode or 0
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         if not self._ready:
-            raise RuntimeError(f"a process died before it could run {self._target} ({how}); stderr says more")
-        return SeedOutcome(self.seed, f"its process died: {how}", "", 0, 0.0)
+            raise RuntimeError(
+                f"a process died before it could run {self._target} ({how}); see stderr for details"
+            )
+        return SeedOutcome(self.seed, f"the worker process died: {how}", "", 0, 0.0)
 
 
 @contextlib.contextmanager
 def _starting(hash_seed: str | None) -> Iterator[None]:
-    """A context for starting processes, with a PYTHONHASHSEED if given, and without the parent's script.
+    """Set PYTHONHASHSEED, if given, and hide the parent's main script while a worker starts.
 
-    A spawned process imports the parent's main script, which would begin again if it has no guard. It is not needed.
+    A spawned process normally imports the main script, which would run it again if it has no `__main__` guard.
     """
     script, before = sys.modules["__main__"], os.environ.get("PYTHONHASHSEED")
     sys.modules["__main__"] = ModuleType("__main__")
@@ -258,14 +269,14 @@ def _starting(hash_seed: str | None) -> Iterator[None]:
 
 
 def _serve(connection: Connection, target: str, trace: str | None) -> None:
-    """The main function of the process: run seeds until the parent closes the pipe."""
+    """Run seeds in a worker process until the parent closes the pipe."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent, which kills this process
     try:
         scenario = find(target)
     except ScenarioError as error:
         connection.send_bytes(json.dumps({"refused": str(error)}).encode())
         return
-    _be_silent()
+    _silence_output()
     gc.collect()
     gc.freeze()  # modules that are loaded already are excluded from garbage collection
     connection.send_bytes(json.dumps({"ready": True}).encode())
@@ -281,8 +292,8 @@ def _serve(connection: Connection, target: str, trace: str | None) -> None:
             connection.send_bytes(json.dumps(dataclasses.asdict(outcome)).encode())
 
 
-def _be_silent() -> None:
-    """Drop the output and logs of all runs, but not that of a crash of the interpreter."""
+def _silence_output() -> None:
+    """Discard the output and logs of all runs, except for interpreter crash reports."""
     faulthandler.enable(os.dup(2))
     nowhere = os.open(os.devnull, os.O_WRONLY)
     sys.stdout.flush()

@@ -30,22 +30,28 @@ _ERRORS: dict[int, type[sqlite3.Error]] = {
     apsw.SQLITE_CORRUPT: sqlite3.DatabaseError,
     apsw.SQLITE_NOTADB: sqlite3.DatabaseError,
 }
-"""From result codes of SQLite to the errors of `sqlite3`; all others are an OperationalError."""
+"""Maps SQLite result codes to `sqlite3` exceptions. All other codes raise `OperationalError`."""
 
 
 def connect(disk: Disk, name: str) -> Connection:
-    """Open a database on a disk, such as ``connect(host.disk, "orders.db")``; a missing one is created.
+    """Open an SQLite database on a simulated disk, creating it if necessary.
 
-    As with ``isolation_level=None`` there are no implicit transactions: use ``BEGIN IMMEDIATE``.
+    As with `sqlite3.connect(..., isolation_level=None)`, there are no implicit transactions. Use `BEGIN IMMEDIATE`.
+
+    Example:
+        ```python
+        database = connect(host.disk, "orders.db")
+        database.execute("CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY)")
+        ```
     """
     return Connection(disk, name)
 
 
 class Connection:
-    """A connection with these methods of `sqlite3.Connection`, and its errors.
+    """A database connection with the common methods and the exceptions of `sqlite3.Connection`.
 
     Attributes:
-        apsw: the underlying connection, for other features of SQLite.
+        apsw: the underlying apsw connection, for other SQLite features.
     """
 
     def __init__(self, disk: Disk, name: str) -> None:
@@ -54,22 +60,22 @@ class Connection:
             self.apsw = apsw.Connection(name, vfs=self._vfs.name)
 
     def execute(self, sql: str, parameters: Parameters = (), /) -> Cursor:
-        """Run one statement."""
+        """Execute one statement and return a cursor."""
         return self.cursor().execute(sql, parameters)
 
     def executemany(self, sql: str, parameters: Iterable[Parameters], /) -> Cursor:
-        """Run one statement with each of these parameters."""
+        """Execute one statement once for each set of parameters."""
         return self.cursor().executemany(sql, parameters)
 
     def executescript(self, sql: str, /) -> Cursor:
-        """Run several statements, after a COMMIT if a transaction is open."""
+        """Commit any open transaction, then execute several statements."""
         self.commit()
         cursor = self.execute(sql)
         cursor.fetchall()
         return cursor
 
     def cursor(self) -> Cursor:
-        """A new cursor."""
+        """Return a new cursor."""
         if not self._vfs.has_power():
             raise sqlite3.OperationalError(
                 "the disk lost power since this database was opened; open it again"
@@ -90,7 +96,7 @@ class Connection:
             self.execute("ROLLBACK")
 
     def close(self) -> None:
-        """Close it, and roll back an open transaction."""
+        """Close the connection, rolling back any open transaction."""
         with _errors_of_sqlite3():
             self.apsw.close()
 
@@ -104,7 +110,7 @@ class Connection:
 
     @property
     def total_changes(self) -> int:
-        """Number of rows that were changed since it was opened."""
+        """The number of rows changed since the connection was opened."""
         with _errors_of_sqlite3():
             return self.apsw.total_changes()
 
@@ -121,11 +127,11 @@ class Connection:
 
 
 class Cursor:
-    """The rows of a statement, as tuples.
+    """A database cursor that returns rows as tuples, like `sqlite3.Cursor`.
 
     Attributes:
-        rowcount: number of rows that an INSERT, UPDATE, DELETE or REPLACE has changed; -1 for other statements.
-        lastrowid: the id of the row that was inserted last on this connection.
+        rowcount: the number of rows changed by an INSERT, UPDATE, DELETE or REPLACE, or -1 for other statements.
+        lastrowid: the ID of the last row inserted on this connection.
     """
 
     def __init__(self, cursor: apsw.Cursor) -> None:
@@ -135,7 +141,7 @@ class Cursor:
 
     def execute(self, sql: str, parameters: Parameters = (), /) -> Cursor:
         """Run one statement."""
-        try:  # simulations spend much of their time here: no context manager
+        try:  # this is a hot path, so avoid the context manager
             self._cursor.execute(sql, parameters)
             connection = self._cursor.connection
             self.lastrowid = connection.last_insert_rowid()
@@ -145,7 +151,7 @@ class Cursor:
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Parameters], /) -> Cursor:
-        """Run one statement with each of these parameters."""
+        """Execute one statement once for each set of parameters."""
         connection = self._cursor.connection
         changed = 0
         with _errors_of_sqlite3():
@@ -157,11 +163,11 @@ class Cursor:
         return self
 
     def fetchone(self) -> tuple[Any, ...] | None:
-        """The next row; None at the end."""
+        """Return the next row, or None if there are no more."""
         return next(self, None)
 
     def fetchall(self) -> list[tuple[Any, ...]]:
-        """All rows that are left."""
+        """Return all remaining rows."""
         try:
             return self._cursor.fetchall()
         except apsw.Error as error:
@@ -183,7 +189,7 @@ class Cursor:
 
 @functools.lru_cache(maxsize=1024)
 def _counts_rows(sql: str) -> bool:
-    """Whether `sqlite3` says how many rows a statement has changed."""
+    """Return whether `sqlite3` reports a row count for this statement."""
     return _CHANGES.match(sql) is not None
 
 
@@ -197,10 +203,10 @@ def _errors_of_sqlite3() -> Iterator[None]:
 
 
 def _as_sqlite3(error: apsw.Error) -> sqlite3.Error:
-    """The error that `sqlite3` would raise."""
+    """Return the exception that `sqlite3` would raise for an apsw error."""
     code = getattr(error, "extendedresult", None)
     if code is None:  # an error of apsw itself: a closed connection, or missing parameters
         return sqlite3.ProgrammingError(str(error))
-    told = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(str(error))
-    told.sqlite_errorcode = code
-    return told
+    converted = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(str(error))
+    converted.sqlite_errorcode = code
+    return converted

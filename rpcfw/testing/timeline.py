@@ -1,7 +1,7 @@
 """Renders a trace as text, with a lane for each host, or as a self-contained HTML page.
 
-Only events that the trace still keeps are shown, with the number of earlier ones. The page's code is in timeline.html.
-After the message sequence charts of ITU-T Z.120, and ShiViz (Beschastnikh et al., CACM 59(8), 2016).
+Only the events still in memory are shown, along with a count of earlier ones. The page template is timeline.html.
+Modelled on ITU-T Z.120 message sequence charts and on ShiViz (Beschastnikh et al., CACM 59(8), 2016).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CURES = frozenset({"heal", "restart", "restore", "resume", "start"})
 DOWN: Mapping[str, str] = {"crash": "down", "cut": "down", "kill": "down", "stop": "down", "pause": "paused"}
 """Kinds of event after which a host is inactive, and how that is drawn."""
 UP = frozenset({"restart", "restore", "resume", "start"})
-"""Kinds of event after which it is active again. "heal" is not one of them, since other faults may remain."""
+"""Kinds of event after which a host is active again. "heal" is excluded, because other faults may remain."""
 
 Fate: TypeAlias = Literal["ok", "lost", "open"]
 
@@ -36,7 +36,15 @@ _TIME_COLUMNS = 16
 
 
 class Arrow(NamedTuple):
-    """A message from one row to another; -1 for a row that is not kept or does not exist."""
+    """A message in a timeline.
+
+    Attributes:
+        sent: the row in which the message was sent, or -1 if that event is no longer in memory.
+        ended: the row in which the message arrived or was lost, or -1 if it is still in transit.
+        source: the sending host.
+        target: the receiving host.
+        fate: "ok" if the message arrived, "lost" if it was dropped, or "open" if it is still in transit.
+    """
 
     sent: int
     ended: int
@@ -46,12 +54,12 @@ class Arrow(NamedTuple):
 
     @property
     def first(self) -> int:
-        """The first row in which it is visible."""
+        """The first row in which the message is visible."""
         return self.sent if self.sent >= 0 else self.ended
 
 
 def arrows_of(events: Sequence[Event]) -> list[Arrow]:
-    """All messages, by their first row. One that arrived twice is listed twice."""
+    """Return an arrow for each message, ordered by first row. A duplicated message has two arrows."""
     sent: dict[Detail, int] = {}
     ended: set[Detail] = set()
     arrows: list[Arrow] = []
@@ -73,7 +81,7 @@ def arrows_of(events: Sequence[Event]) -> list[Arrow]:
 
 
 def hosts_of(events: Iterable[Event]) -> list[str]:
-    """All hosts, by their first event."""
+    """Return the names of all hosts, in order of their first event."""
     hosts: dict[str, None] = {}
     for event in events:
         names = [event.host, str(event.details["peer"])] if _is_message(event) else [event.host]
@@ -82,14 +90,18 @@ def hosts_of(events: Iterable[Event]) -> list[str]:
 
 
 FAILURE_LINES = 200
-"""Number of last events that are shown for a failed run."""
+"""The number of most recent events shown for a failed run."""
 
 
 def as_text(trace: Trace, *, last: int | None = None) -> str:
-    """A line for each event, the latest `last` or all that are kept: time, a lane for each host, what happened.
+    """Render a trace as text, with one line per event and one lane per host.
 
-    A filled arrow head is the arrival of a message, a hollow one its sending, a cross its loss. A dotted lane means
-    that the host is down or paused.
+    A hollow arrowhead marks a sent message, a filled one its arrival, and a cross its loss. A dotted lane means that
+    the host is down or paused.
+
+    Args:
+        trace: the trace of a simulation.
+        last: the number of most recent events to show. Defaults to all events in memory.
     """
     events = list(trace)
     hosts = hosts_of(events)
@@ -117,9 +129,10 @@ def as_text(trace: Trace, *, last: int | None = None) -> str:
 
 
 def as_html(trace: Trace, *, title: str = "Timeline") -> str:
-    """An HTML page without external resources: hosts are lanes, messages arrows, faults marks.
+    """Render a trace as a self-contained HTML page, with hosts as lanes, messages as arrows and faults as marks.
 
-    It has zoom, search and details on hover. Equal traces give equal pages. Each event takes about 100 bytes.
+    The page supports zooming, searching and details on hover. Identical traces produce identical pages. Each event adds
+    about 100 bytes.
     """
     events = list(trace)
     hosts = hosts_of(events)
@@ -153,7 +166,7 @@ def _page() -> str:
 
 
 def _inert(data: object) -> str:
-    """ASCII JSON that is safe inside HTML. NaN and infinity, which JSON does not have, become text."""
+    """Encode data as ASCII JSON that is safe to embed in HTML. NaN and infinity become strings."""
     try:
         text = json.dumps(data, separators=(",", ":"), allow_nan=False)
     except ValueError:

@@ -78,7 +78,7 @@ async def test_an_unknown_name_is_not_found_and_those_like_it_are_told(url: str)
         with pytest.raises(RpcError) as caught:
             async with naming.lookup(f"{url}/shop%20order", Shop):
                 pass
-        assert caught.value.message == "'shop order' is not bound; is it 'Shop orders'?"
+        assert caught.value.message == "'shop order' is not bound; did you mean 'Shop orders'?"
         assert caught.value.details == {"near": ["Shop orders"]}
 
 
@@ -192,16 +192,16 @@ async def test_an_endpoint_is_bound_with_its_interface(url: str) -> None:
 
 async def test_of_several_services_one_is_chosen(url: str) -> None:
     async with rpcfw.serve(Shop(), Stock()) as server:
-        with pytest.raises(ValueError, match=r"which service of shop\.Orders, shop\.Stock\?"):
+        with pytest.raises(ValueError, match=r"specify which service to bind \(shop\.Orders, shop\.Stock\)"):
             async with naming.bind(f"{url}/it", server):
                 pass
         async with naming.bind(f"{url}/it", server, Stock), naming.lookup(f"{url}/it", Stock) as stock:
             assert await stock.left() == 3
     async with rpcfw.serve(Stock()) as server:
-        with pytest.raises(ValueError, match=r"the server has no shop\.Orders; it has shop\.Stock"):
+        with pytest.raises(ValueError, match=r"does not serve shop\.Orders; available services: shop\.Stock"):
             async with naming.bind(f"{url}/it", server, Shop):
                 pass
-    with pytest.raises(ValueError, match=r"which service of tcp://127\.0\.0\.1:7000"):
+    with pytest.raises(ValueError, match=r"an interface is required to bind tcp://127\.0\.0\.1:7000"):
         async with naming.bind(f"{url}/it", "tcp://127.0.0.1:7000"):
             pass
     with pytest.raises(ValueError, match="is not serving yet"):
@@ -330,8 +330,8 @@ def test_who_lost_a_name_does_not_take_it_back_after_a_restart_of_the_registry(s
         ("rpcfw://h:1/orders?timeout_s=0", "must be a number of seconds"),
         ("rpcfw://h:1/orders?tls=maybe", "tls='maybe' must be 1 or 0"),
         ("rpcfw://h:1/orders?tls=0&ca=ca.pem", "tls=0 contradicts ca"),
-        ("rpcfw://ada:secret@h:1/orders", "takes no user"),
-        ("rpcfw://h:1", "lacks a name"),
+        ("rpcfw://ada:secret@h:1/orders", "cannot contain a user name"),
+        ("rpcfw://h:1", "has no name"),
         ("rpcfw://h:1/a%0Ab", "must be printable text"),
         ("tcp://h:1/orders", "does not begin with rpcfw://"),
     ],
@@ -362,7 +362,7 @@ async def test_the_scheme_is_known_to_all_who_open_registries() -> None:
     registry = open_registry("rpcfw://127.0.0.1:7400")
     assert isinstance(registry, NamingRegistry)
     await registry.close()
-    with pytest.raises(ValueError, match="is a name in a registry"):
+    with pytest.raises(ValueError, match="refers to a name, not a registry"):
         open_registry("rpcfw://127.0.0.1:7400/orders")
     with pytest.raises(ValueError, match="needs an endpoint"):
         NamingRegistry([])

@@ -145,7 +145,7 @@ def test_a_member_that_has_lost_the_others_shows_an_old_list_and_changes_nothing
             async with rpcfw.connect(f"tcp://{name}:7400", retry=None) as client:
                 stub = client.stub(naming.NameService)
                 assert (await stub.find("x")).settling_s > 0
-                with pytest.raises(RpcError, match=r"finds no leader.*: 2 of tcp://names1:7400") as caught:
+                with pytest.raises(RpcError, match=r"has no leader.*: 2 of tcp://names1:7400") as caught:
                     await stub.register("a", 1, [registration().to_json().decode()], [])
                 assert caught.value.code is Code.UNAVAILABLE
                 simulation.heal()
@@ -238,7 +238,7 @@ async def test_a_member_that_cannot_follow_its_leader_answers_with_what_it_has(
     registry_member = RegistryMember(member, RegistryMachine(), {}, 4.0, RegistryLimits())
     registry_member._leader_client = cast(Any, Ahead())
     assert await registry_member.find("x") == Answer(None, settling_s=10.0)
-    with pytest.raises(RpcError, match="behind its leader") as caught:
+    with pytest.raises(RpcError, match="lagging behind the leader") as caught:
         await registry_member.unbind("x")
     assert caught.value.code is Code.UNAVAILABLE
     assert virtual_clock.elapsed_s < 10.0
@@ -250,14 +250,14 @@ async def test_a_member_that_cannot_follow_its_leader_answers_with_what_it_has(
 @pytest.mark.parametrize(
     ("listen", "changes", "message"),
     [
-        ("mem://d", {}, r"mem://d is none of the peers, which are mem://a, mem://b, mem://c: add it"),
-        ("mem://d", {"advertise": "mem://e"}, r"mem://e is none of the peers, .*: advertise one of these"),
+        ("mem://d", {}, r"mem://d is not one of the peers \(mem://a, mem://b, mem://c\); add it"),
+        ("mem://d", {"advertise": "mem://e"}, r"mem://e is not one of the peers .*; advertise one of them"),
         ("mem://a", {"lease_s": 0.0}, r"lease_s=0.0 must be from 0.1 to 86400 seconds"),
-        ("mem://b", {}, r"the folder has the data of mem://a, not of mem://b: give each member its own"),
+        ("mem://b", {}, r"the folder has the data of mem://a, not of mem://b; use a separate folder"),
         (
             "mem://a",
             {"peers": ["mem://a"]},
-            r"the folder is of a registry with the peers mem://a, mem://b, mem://c",
+            r"the folder belongs to a registry with the peers mem://a, mem://b, mem://c",
         ),
     ],
 )

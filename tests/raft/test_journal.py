@@ -257,7 +257,7 @@ async def test_after_an_error_nothing_more_is_written():
     with pytest.raises(OSError, match="the journal was not written"):
         await journal.write(ready(entry(2)))
     disk.conditions = AT_ONCE
-    with pytest.raises(RuntimeError, match="open it again"):
+    with pytest.raises(RuntimeError, match="must be reopened"):
         journal.write(ready(entry(2)))
     journal, stored = await Journal.open(storage)
     assert len(stored.entries) == 1

@@ -130,7 +130,8 @@ def test_a_member_without_a_majority_says_so():
             simulation.hosts[name].crash()
         await asyncio.sleep(2.0)
         with pytest.raises(
-            rpcfw.Redirect, match=r"majority of the members cannot be reached: .* of tcp://n2:7000, tcp"
+            rpcfw.Redirect,
+            match=r"majority of the members cannot be reached; no response from tcp://n2:7000, tcp",
         ) as caught:
             await cluster.members["n1"].propose(b"a")
         assert caught.value.to is None
@@ -182,7 +183,9 @@ def test_commands_beyond_the_bounds_are_refused_with_a_hint():
         assert refused.code is rpcfw.Code.RESOURCE_EXHAUSTED
         assert refused.executed is False
         assert refused.details["retry_after_s"] > 0
-        with pytest.raises(rpcfw.RpcError, match=r"101 bytes is too large: at most max_command_bytes=100"):
+        with pytest.raises(
+            rpcfw.RpcError, match=r"101 bytes is too large: the limit is max_command_bytes=100"
+        ):
             await leader.propose(b"x" * 101)
 
     simulate(scenario)
@@ -373,7 +376,7 @@ def test_nobody_leads_where_most_members_have_lost_their_disks():
                 put_back(simulation.hosts[name].disk, {})
         await asyncio.sleep(2.0)
         with pytest.raises(
-            rpcfw.Redirect, match="too many have lost their disks: tcp://n2:7000, tcp://n3:7000"
+            rpcfw.Redirect, match="too many voters have lost their disks: tcp://n2:7000, tcp://n3:7000"
         ):
             await cluster.members["n1"].propose(b"b")
 
@@ -386,9 +389,7 @@ def test_a_new_cluster_begins_when_all_its_voters_are_there():
         simulation.hosts["n3"].crash()
         async with cluster.client() as client:
             words = client.stub(WordService)
-            with pytest.raises(
-                rpcfw.RpcError, match="its voters are there, and nothing is heard of tcp://n3:7000"
-            ):
+            with pytest.raises(rpcfw.RpcError, match="its voters to start; no response from tcp://n3:7000"):
                 await words.add("a")
             simulation.hosts["n3"].restart()
             assert await words.add("a") == 1
@@ -403,7 +404,7 @@ def test_a_term_that_cannot_be_is_refused():
             await client.stub(WordService).add("a")
             for term in (2**64 - 1, 2**40):
                 with pytest.raises(
-                    rpcfw.RpcError, match=f"term {term} cannot be, as tcp://n.:7000 has seen 1"
+                    rpcfw.RpcError, match=f"term {term} is too far ahead of term 1 at tcp://n.:7000"
                 ):
                     await client.stub(Peer).request_vote(
                         RequestVote(term, "tcp://n9:7000", 9, term, transfer=True)
@@ -436,16 +437,16 @@ def test_what_no_member_could_use_is_refused():
         async def apply(self, command):
             """Waits."""
 
-    with pytest.raises(TypeError, match=r"Late.apply is a coroutine function: write a plain def"):
+    with pytest.raises(TypeError, match=r"Late.apply must be a regular function"):
         Member("tcp://n1:1", Late(), None)
 
     async def scenario(simulation):
         cluster = Cluster(simulation, "n1")
         leader = cluster.members[await cluster.leader()]
-        with pytest.raises(TypeError, match="a command is bytes, not str: encode it"):
+        with pytest.raises(TypeError, match="command must be bytes, not str; encode it"):
             await leader.propose("a")
         message = AppendEntries(9, "tcp://n2:1", 0, 0, (Entry(5, 1),), 0)
-        with pytest.raises(rpcfw.RpcError, match="entry 5 of term 1 cannot stand at 1 in term 9"):
+        with pytest.raises(rpcfw.RpcError, match="entry 5 of term 1 is invalid at index 1 in term 9"):
             await leader.service.append_entries(message)
         assert await leader.propose(b"a") == 1
 

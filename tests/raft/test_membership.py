@@ -47,7 +47,7 @@ def test_a_member_that_is_not_there_is_not_made_a_voter():
         cluster = Cluster(simulation)
         leader = cluster.members[await cluster.leader()]
         await asyncio.sleep(0.1)
-        with pytest.raises(rpcfw.RpcError, match="tcp://n9:7000 takes no entries, and stays a learner"):
+        with pytest.raises(rpcfw.RpcError, match="tcp://n9:7000 is not catching up and remains a learner"):
             async with asyncio.timeout(9.5):  # a client waits for 10 s by default, and is to hear the reason
                 await leader.change_members([*cluster.addresses, address("n9")])
         assert leader.status.learners == (address("n9"),)
@@ -67,7 +67,7 @@ def test_a_member_with_the_data_of_another_cluster_is_refused():
         leader = cluster.members[await cluster.leader()]
         await asyncio.sleep(0.1)
         with pytest.raises(
-            rpcfw.RpcError, match=r"n4:7000 has the data of another cluster, of .*n5:7000: start it"
+            rpcfw.RpcError, match=r"n4:7000 has the data of another cluster \(.*n5:7000\); restart it"
         ):
             await leader.change_members([*cluster.addresses, address("n4")])
         assert (list(leader.status.voters), leader.status.learners) == (cluster.addresses, ())

@@ -80,13 +80,13 @@ def test_what_has_been_forgotten_is_refused_rather_than_run_again():
     sessions.apply(Sessions.once(quiet, 1, b"1"))
     for number in range(1, 200):
         sessions.apply(Sessions.once(busy, number, b"0"))
-    with pytest.raises(rpcfw.RpcError, match="outcome of command 99 of client 2 was forgotten") as caught:
+    with pytest.raises(rpcfw.RpcError, match="outcome of command 99 of client 2 has expired") as caught:
         sessions.apply(Sessions.once(busy, 99, b"0"))
     assert caught.value.details == {"outcome": "unknown"}
     assert sessions.apply(Sessions.once(quiet, 1, b"1")) == 99
     for _ in range(100):
         sessions.apply(Sessions.OPEN)
-    with pytest.raises(rpcfw.RpcError, match="client 1 is not known, or was forgotten"):
+    with pytest.raises(rpcfw.RpcError, match="client 1 is unknown or its session has expired"):
         sessions.apply(Sessions.once(quiet, 1, b"1"))
     assert purse.cents == 99
     assert len(sessions.save()) < 20_000
@@ -98,7 +98,7 @@ def test_outcomes_are_forgotten_one_by_one_and_over_a_gap_in_the_numbers():
     for number in (*range(1, 103), 150, 2**63):
         sessions.apply(Sessions.once(client, number, b"0"))
         oldest = max(1, number - Sessions.WINDOW + 1)
-        with pytest.raises(rpcfw.RpcError, match="forgotten") if oldest > 1 else contextlib.nullcontext():
+        with pytest.raises(rpcfw.RpcError, match="has expired") if oldest > 1 else contextlib.nullcontext():
             sessions.apply(Sessions.once(client, oldest - 1 or 1, b"0"))
     restored = Sessions(Purse())
     restored.load(sessions.save())

@@ -213,7 +213,7 @@ def test_without_power_nothing_can_be_written() -> None:
     disk.crash()
     disk.powered = False
     for use in (lambda: disk.open("log"), disk.fsync_dir, disk.listdir, lambda: disk.remove("log")):
-        with pytest.raises(OSError, match="has crashed and is not up again"):
+        with pytest.raises(OSError, match="has crashed and is still down"):
             use()
     disk.powered = True
     assert content(disk, "log") == b"1"

@@ -138,20 +138,20 @@ def test_a_record_does_not_change_with_the_value_it_was_made_of() -> None:
 def test_an_operation_ends_once() -> None:
     operation = History(Clock()).begin("c1", "read", "x")
     operation.ok(1)
-    with pytest.raises(RuntimeError, match="end each operation once"):
+    with pytest.raises(RuntimeError, match="has already been completed"):
         operation.fail()
 
 
 def test_a_loaded_operation_cannot_be_ended() -> None:
     operation = Operation.from_line(line(status="unknown", **{"return": None}))
-    with pytest.raises(RuntimeError, match="loaded, not begun"):
+    with pytest.raises(RuntimeError, match=r"not created by History\.begin"):
         operation.ok()
 
 
 def test_what_json_cannot_hold_is_named() -> None:
     history = History(Clock())
     history.begin("c1", "write", "x", [b"bytes"])
-    with pytest.raises(HistoryError, match="'write' of 'c1' holds what JSON cannot"):
+    with pytest.raises(HistoryError, match="'write' of 'c1' is not JSON serializable"):
         list(history.lines())
 
 
@@ -159,15 +159,15 @@ def test_what_json_cannot_hold_is_named() -> None:
     ("text", "reason"),
     [
         ("{", "line 2: not JSON"),
-        ("[]", "line 2: .*exactly the members client, op, .* has list"),
-        ('{"client": 1}', "exactly the members"),
-        (line(extra=1), "exactly the members"),
-        (line(status="done"), "status is 'done'; it is one of ok, fail, unknown"),
-        (line(args=1), "args is 1; it is a list"),
-        (line(call="now"), "call is 'now'; it is a time"),
-        (line(call=True), "call is True; it is a time"),
+        ("[]", "line 2: .*exactly the fields client, op, .* has list"),
+        ('{"client": 1}', "exactly the fields"),
+        (line(extra=1), "exactly the fields"),
+        (line(status="done"), "status is 'done'; expected one of ok, fail, unknown"),
+        (line(args=1), "args is 1; expected a list"),
+        (line(call="now"), "call is 'now'; expected a time"),
+        (line(call=True), "call is True; expected a time"),
         (line(**{"return": None}), "return is null, but the status is ok"),
-        (line(**{"return": 0.5}), "not before the call, 1.0"),
+        (line(**{"return": 0.5}), "no earlier than the call at 1.0"),
     ],
 )
 def test_a_line_that_is_no_operation_is_refused_with_its_number(text: str, reason: str) -> None:

@@ -367,10 +367,10 @@ def test_a_counterexample_reads_like_a_story() -> None:
         "  a write x 1  (ok, 0.000000 .. 1.000000)",
         "  a write x 2  (ok, 2.000000 .. 3.000000)",
         "  b read x -> 1  (ok, 4.000000 .. 5.000000)",
-        "the longest order that can be:",
+        "the longest valid order:",
         "  a write x 1  (ok, 0.000000 .. 1.000000)",
         "  a write x 2  (ok, 2.000000 .. 3.000000)",
-        "leaves the state 2, in which there is no place for:",
+        "leaves the state 2, which is inconsistent with:",
         "  b read x -> 1  (ok, 4.000000 .. 5.000000)",
     ]
 
@@ -448,11 +448,11 @@ def test_a_register_may_hold_something_at_first() -> None:
 @pytest.mark.parametrize(
     ("operation", "reason"),
     [
-        (op("a", "increment", at=(0, 1)), "is no operation of a register; those are read"),
-        (op("a", "write", at=(0, 1)), "is no operation of a register"),
-        (op("a", "increment", at=(0, None)), "is no operation of a register"),
-        (op("a", "cas", 1, 2, at=(0, 1), result=None), "result true or false"),
-        (op("a", "read", at=(0, None), status="ok"), "no time of return"),
+        (op("a", "increment", at=(0, 1)), "is not a register operation; expected one of read"),
+        (op("a", "write", at=(0, 1)), "is not a register operation"),
+        (op("a", "increment", at=(0, None)), "is not a register operation"),
+        (op("a", "cas", 1, 2, at=(0, 1), result=None), "must be True or False"),
+        (op("a", "read", at=(0, None), status="ok"), "no return time"),
     ],
 )
 def test_an_operation_the_model_does_not_know_is_refused(operation: Operation, reason: str) -> None:

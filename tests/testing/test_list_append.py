@@ -418,14 +418,14 @@ def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
             Operation("a", "write", "x", [1], None, "ok", 0, 1),
             "neither txn [steps], append [element] nor read []",
         ),
-        (Operation("a", "read", "x", [], "text", "ok", 0, 1), "read 'text', which is no list"),
+        (Operation("a", "read", "x", [], "text", "ok", 0, 1), "read 'text', which is not a list"),
         (
             Operation("a", "txn", None, [["w", "x", 1]], [["w", "x", 1]], "ok", 0, 1),
             "['w', 'x', 1] is neither",
         ),
-        (Operation("a", "txn", None, [["r", "x", None]], None, "ok", 0, 1), "its 1 steps with what was read"),
+        (Operation("a", "txn", None, [["r", "x", None]], None, "ok", 0, 1), "its 1 steps with the reads"),
         (Operation("a", "txn", None, [["r", "x", None]], [["r", "y", []]], "ok", 0, 1), "has ('r', 'y', ())"),
-        (Operation("a", "append", "x", [5], None, "fail", 0, 1), "give each append an element of its own"),
+        (Operation("a", "append", "x", [5], None, "fail", 0, 1), "each append must use a unique element"),
     ],
 )
 def test_an_operation_that_is_no_transaction_is_refused(operation: Operation, reason: str) -> None:

@@ -383,7 +383,7 @@ def test_a_loop_that_waits_for_nothing_names_its_tasks_and_what_they_wait_for() 
 
 
 def test_a_timer_at_infinity_is_nothing_to_wait_for() -> None:
-    with pytest.raises(DeadlockError, match="nothing will ever happen"):
+    with pytest.raises(DeadlockError, match="deadlock: nothing is ready"):
         run(lambda: asyncio.sleep(float("inf")))
 
 

@@ -739,7 +739,7 @@ def test_conditions_out_of_range_say_so() -> None:
         Latency(0)
     network = Network(random.Random(SEED))
     assert isinstance(network.host("orders"), NetHost)
-    with pytest.raises(ValueError, match="'localhost' cannot name"):
+    with pytest.raises(ValueError, match="'localhost' is not a valid"):
         network.host("localhost")
 
 

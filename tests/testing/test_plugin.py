@@ -177,11 +177,11 @@ def test_a_skip_within_a_seed_skips_the_test(session: Session) -> None:
         (
             "@pytest.mark.seeds(3)",
             "rpcfw_registry",
-            "a test marked 'seeds' has to take the fixture 'simulation'",
+            "a test marked 'seeds' must use the fixture 'simulation'",
         ),
-        ("@pytest.mark.seeds(0)", "simulation", "*runs nothing; write @pytest.mark.seeds(100)*"),
-        ("@pytest.mark.seeds()", "simulation", "*runs nothing; write @pytest.mark.seeds(100)*"),
-        ("@pytest.mark.seeds(3)", "simulation, cluster", "*fixture 'cluster' takes 'simulation'*"),
+        ("@pytest.mark.seeds(0)", "simulation", "*has no valid count; write @pytest.mark.seeds(100)*"),
+        ("@pytest.mark.seeds()", "simulation", "*has no valid count; write @pytest.mark.seeds(100)*"),
+        ("@pytest.mark.seeds(3)", "simulation, cluster", "*fixture 'cluster' depends on 'simulation'*"),
     ],
 )
 def test_a_mark_that_would_test_nothing_is_refused(
@@ -196,7 +196,7 @@ def test_a_mark_that_would_test_nothing_is_refused(
 def test_no_seeds_at_all_are_refused(session: Session) -> None:
     result = session(MANY, "--rpcfw-seeds", "0")
     assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*--rpcfw-seeds 0 runs nothing*"])
+    result.stderr.fnmatch_lines(["*--rpcfw-seeds 0 must be at least 1*"])
 
 
 # ------------------------------------------------------------------------------------------------ fixtures

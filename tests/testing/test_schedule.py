@@ -145,16 +145,16 @@ def test_a_schedule_reads_as_a_timeline_in_columns() -> None:
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("crash a", "does not read like"),
-        ("1 s crash a for 2 s or so", "does not read like|a crash has no value"),
+        ("crash a", "expected a line like"),
+        ("1 s crash a for 2 s or so", "expected a line like|a crash has no value"),
         ("soon s crash a for 2 s", "soon"),
         ("-1 s crash a for 2 s", "at_s=-1.0"),
         ("nan s crash a for 2 s", "at_s=nan"),
         ("1 s crash a for 0 s", "lasts_s=0.0"),
         ("1 s crash a for inf s", "lasts_s=inf"),
-        ("1 s flood a for 2 s", "'flood'.*the kinds are crash"),
+        ("1 s flood a for 2 s", "'flood'.*expected one of crash"),
         ("1 s crash a for 2 s factor 3", "a crash has no value"),
-        ("1 s slow a for 2 s", "ends in its factor"),
+        ("1 s slow a for 2 s", "must end with its factor"),
         ("1 s slow a for 2 s factor 0.5", "value=0.5"),
         ("1 s slow a for 2 s factor inf", "value=inf"),
         ("1 s drift a for 2 s rate 0", "value=0.0"),
@@ -163,9 +163,9 @@ def test_a_schedule_reads_as_a_timeline_in_columns() -> None:
         ("1 s partition a,b for 2 s", "two groups"),
         ("1 s one_way a | b for 2 s", "two groups"),
         ("1 s partition a | b | c for 2 s", "two groups"),
-        ("1 s partition a,b | b for 2 s", "twice"),
-        ("1 s crash a,,b for 2 s", "'' cannot name a host"),
-        ("1 s crash a b for 2 s", "'a b' cannot name a host"),
+        ("1 s partition a,b | b for 2 s", "more than once"),
+        ("1 s crash a,,b for 2 s", "'' is not a valid host name"),
+        ("1 s crash a b for 2 s", "'a b' is not a valid host name"),
     ],
 )
 def test_a_line_that_makes_no_sense_is_named_with_its_number_and_its_fault(line: str, says: str) -> None:
@@ -185,5 +185,5 @@ def test_a_line_that_makes_no_sense_is_named_with_its_number_and_its_fault(line:
     ],
 )
 def test_targets_of_the_wrong_shape_are_refused(kind: Kind, targets: Targets) -> None:
-    with pytest.raises(ValueError, match=r"targets=|cannot name a host"):
+    with pytest.raises(ValueError, match=r"targets=|is not a valid host name"):
         Fault(1.0, kind, targets, 1.0)

@@ -154,10 +154,10 @@ def test_what_a_run_has_left_is_freed_before_the_next() -> None:
 @pytest.mark.parametrize(
     ("named", "problem"),
     [
-        ("{file}", "names no scenario; write module:function or file.py:function"),
-        (":passes", "names no scenario"),
+        ("{file}", "is not a valid scenario target; use module:function or file.py:function"),
+        (":passes", "is not a valid scenario target"),
         ("{file}:nothing", "has no 'nothing'; it has {file}:passes, {file}:fails, "),
-        ("{file}:takes_nothing", "write it as `async def takes_nothing(simulation: Simulation) -> None`"),
+        ("{file}:takes_nothing", "define it as `async def takes_nothing(simulation: Simulation) -> None`"),
         ("no_such_file.py:passes", "there is no file 'no_such_file.py'"),
         ("no_such_module:passes", "there is no module 'no_such_module'"),
         (
@@ -213,8 +213,8 @@ def test_failing_seeds_are_told_and_what_scenarios_print_is_not(
 def test_a_process_that_dies_is_the_outcome_of_its_seed_and_the_others_are_played(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("dies"), range(6), jobs=2)))
     assert {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error} == {
-        1: "its process died: killed by SIGKILL",
-        2: "its process died: exit code 7",
+        1: "the worker process died: killed by SIGKILL",
+        2: "the worker process died: exit code 7",
     }
     assert sorted(outcomes) == list(range(6))
 
@@ -243,7 +243,7 @@ def test_leaving_a_sweep_early_ends_its_processes(target: Target) -> None:
 def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_played(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("waits_busily"), range(5), jobs=2, limit_s=2.0)))
     hung = {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error}
-    assert hung == dict.fromkeys((1, 4), "it had not ended after 2 s")
+    assert hung == dict.fromkeys((1, 4), "timed out after 2 s")
     assert sorted(outcomes) == list(range(5))
     assert multiprocessing.active_children() == []
     with pytest.raises(ValueError, match="limit_s=0"):
@@ -254,7 +254,7 @@ def test_a_sweep_without_a_scenario_or_a_process_is_refused(target: Target) -> N
     with pytest.raises(ScenarioError, match="has no 'nothing'"):
         list(Sweep(target("nothing"), range(3)))
     assert multiprocessing.active_children() == []
-    with pytest.raises(ValueError, match="jobs=0 runs nothing"):
+    with pytest.raises(ValueError, match="jobs=0 must be at least 1"):
         Sweep(target("passes"), range(3), jobs=0)
 
 
@@ -291,12 +291,12 @@ def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_diff
 
 @pytest.mark.slow
 def test_a_run_that_depends_on_the_ones_before_is_told(target: Target) -> None:
-    with pytest.raises(Different, match="state that one run leaves"):
+    with pytest.raises(Different, match="state must be leaking"):
         check_same(target("counts"), 0, 1)
 
 
 @pytest.mark.slow
 def test_a_process_that_dies_leaves_nothing_to_compare(target: Target) -> None:
-    with pytest.raises(Different, match=r"seed 3 of .* leaves nothing to compare: .* exit code 7"):
+    with pytest.raises(Different, match=r"seed 3 of .* produced no trace to compare: .* exit code 7"):
         check_same(target("dies_once"), 3)
     assert multiprocessing.active_children() == []

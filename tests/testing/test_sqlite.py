@@ -183,7 +183,7 @@ def test_ordinary_connections_of_apsw_use_the_disk_with_its_faults() -> None:
     with pytest.raises(apsw.FullError, match="No space left on device"):
         database.execute("INSERT INTO orders VALUES (zeroblob(50000))")
     disk.conditions = DiskConditions(failure=1.0)
-    with pytest.raises(apsw.IOError, match="as the simulated disk has it"):
+    with pytest.raises(apsw.IOError, match=r"simulated \w+ failure"):
         database.execute("INSERT INTO orders VALUES (1)")
 
 

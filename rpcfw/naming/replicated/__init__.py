@@ -1,8 +1,8 @@
-"""rpcfw's own registry on several machines, replicated by Raft: it survives the loss of a minority of them.
+"""The built-in registry, replicated across several machines with Raft. It survives the loss of a minority.
 
     rpcfw.naming.replicated.serve("tcp://10.0.0.5:7400", peers=[...], data="/var/lib/registry")
 
-Clients and servers use it like a single registry. This is the only package of rpcfw that imports `rpcfw.raft`.
+Clients and servers use it like a single registry. This is the only rpcfw package that imports `rpcfw.raft`.
 """
 
 from rpcfw.naming.replicated.serving import serve

@@ -1,4 +1,4 @@
-"""The clock of a replicated registry, which continues when members fail."""
+"""The clock of a replicated registry, which keeps running across leader changes."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import math
 
 
 class RegistryClock:
-    """Seconds since the registry's first leader started, as this member estimates them.
+    """This member's estimate of the seconds since the registry's first leader started.
 
-    A time in a message is a lower bound when the message arrives, so the highest one counts. This clock is ahead of the
-    leader's by no more than their drift.
+    A timestamp in a message is a lower bound by the time it arrives, so the clock uses the highest one. It is ahead of
+    the leader's clock by at most their drift.
     """
 
     def __init__(self) -> None:
         self._ahead_s = -math.inf
 
     def update(self, time: float) -> None:
-        """Take in the time that a message has."""
+        """Advance the clock to a timestamp from a message."""
         self._ahead_s = max(self._ahead_s, time - asyncio.get_running_loop().time())
 
     def now(self) -> float:
-        """The current time; 0 before the first message."""
+        """Return the current time, or 0 before the first message."""
         return max(0.0, asyncio.get_running_loop().time() + self._ahead_s)

@@ -1,7 +1,7 @@
-"""The commands in the log of a replicated registry. Each is one change, with its time.
+"""The log commands of a replicated registry. Each command is one timestamped change.
 
-Members with an older version of rpcfw read them too. So a new field needs a default, and a change that old members must
-not ignore needs a new `FORMAT`, which every leader logs first.
+Members that run an older rpcfw version also read them. A new field therefore needs a default. A change that old members
+must not ignore needs a new `FORMAT`, which every leader logs first.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Lead(msgspec.Struct, frozen=True, tag="lead"):
 
 
 class Register(msgspec.Struct, frozen=True, tag="register"):
-    """Keep exactly this under a lease; see `NameService.register`."""
+    """Replace the contents of a lease; see `NameService.register`."""
 
     at: float
     client: str
@@ -44,7 +44,7 @@ class Register(msgspec.Struct, frozen=True, tag="register"):
 
 
 class Renew(msgspec.Struct, frozen=True, tag="renew"):
-    """Restore registrations of a lease that a process, now gone, had taken over. Other renewals are not logged."""
+    """Restore a lease's registrations after the process that replaced them has gone. Other renewals are not logged."""
 
     at: float
     lease: str

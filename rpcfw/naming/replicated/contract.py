@@ -1,6 +1,6 @@
-"""The service that the leader of a replicated registry offers to the other members, for their clients' requests.
+"""The service through which members of a replicated registry forward requests to the leader.
 
-Clients do not use it: they call `NameService` at any member. The names and fields here are part of the protocol.
+Clients do not use it; they call `NameService` on any member. The names and fields here are part of the protocol.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ class RegistryLeader(Protocol):
 
     @idempotent
     async def register(self, request: Request) -> Granted:
-        """See `NameService.register`."""
+        """Replace all registrations and names under a lease; see `NameService.register`."""
         ...
 
     @idempotent
     async def renew(self, renewals: list[Renewal]) -> list[Granted | None]:
-        """The results of `NameService.renew` for each of these."""
+        """Renew several leases and return the result of `NameService.renew` for each."""
         ...
 
     @idempotent
@@ -65,5 +65,5 @@ class RegistryLeader(Protocol):
 
     @idempotent
     async def position(self) -> Position:
-        """The end of the log, after a majority has confirmed the leader."""
+        """Return the end of the log, after a majority has confirmed the leader."""
         ...

@@ -1,6 +1,6 @@
-"""The tasks of the leader: it receives renewals and decides when a lease expires.
+"""The leader's role in a replicated registry: it receives renewals and expires leases.
 
-Renewals are kept in memory and not logged, so they cost no write. A new leader starts every lease again, so no healthy
+Renewals are kept in memory and not logged, so they need no disk write. A new leader restarts every lease, so no healthy
 server is removed after an election.
 """
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from rpcfw.raft import Member
 
 LOOK_S = 0.1
-"""Interval for checking who leads, and which leases have expired."""
+"""The polling interval for leader changes and expired leases."""
 _PAUSE_S = 0.2
 """When a check is late by more than this, the process was paused or blocked."""
-_NOBODY = -1
+_NO_TERM = -1
 
 
 class Leader(RegistryLeader):
@@ -55,11 +55,11 @@ class Leader(RegistryLeader):
         self._clock = clock
         self._lease_s = lease_s
         self._bounds = bounds
-        self._term = _NOBODY  # the term in which this member is ready to lead
+        self._term = _NO_TERM  # the term in which this member is ready to lead
         self._beginning = asyncio.Lock()
-        self._ends: dict[str, float] = {}  # ordered by their ends, since all leases have the same length
+        self._ends: dict[str, float] = {}  # in expiry order, since all leases have the same duration
         self._expiring: set[str] = set()
-        self._under_way: dict[tuple[Any, ...], asyncio.Task[Any]] = {}
+        self._in_progress: dict[tuple[Any, ...], asyncio.Task[Any]] = {}
 
     # ------------------------------------------------------------------------------------------- requests
 
@@ -102,17 +102,17 @@ class Leader(RegistryLeader):
 
     async def _share(self, key: tuple[Any, ...], command: Command) -> Any:
         """Propose a command about a lease, or wait for the same one if it is in progress."""
-        task = self._under_way.get(key)
+        task = self._in_progress.get(key)
         if task is None:
-            with detached():  # others may wait for it after this caller has gone
-                task = self._under_way[key] = asyncio.create_task(self._propose(command))
+            with detached():  # other callers may wait for it after this one is cancelled
+                task = self._in_progress[key] = asyncio.create_task(self._propose(command))
             task.add_done_callback(lambda task: self._finished(key, task))
         return await asyncio.shield(task)
 
     def _finished(self, key: tuple[Any, ...], task: asyncio.Task[Any]) -> None:
-        del self._under_way[key]
+        del self._in_progress[key]
         if not task.cancelled():
-            task.exception()  # nobody may be waiting for it
+            task.exception()  # mark the exception as retrieved
 
     async def _propose(self, command: Command) -> Any:
         return await self._member.propose(encode(command))
@@ -120,7 +120,7 @@ class Leader(RegistryLeader):
     # ------------------------------------------------------------------------------------------- leading
 
     def leads(self) -> bool:
-        """Whether this member leads, to its knowledge."""
+        """Return whether this member believes it is the leader."""
         status = self._member.status
         return status.leader == status.address
 
@@ -144,8 +144,8 @@ class Leader(RegistryLeader):
         self._term = term
 
     def granted(self, lease: str) -> None:
-        """An applied command has granted or renewed a lease."""
-        if self._term != _NOBODY:
+        """Restart a lease after an applied command has granted or renewed it."""
+        if self._term != _NO_TERM:
             self._grant(lease)
 
     def _grant(self, lease: str) -> None:
@@ -166,23 +166,23 @@ class Leader(RegistryLeader):
                 due = loop.time() + LOOK_S
                 await asyncio.sleep(LOOK_S)
                 if not self.leads():
-                    self._term = _NOBODY
+                    self._term = _NO_TERM
                     self._ends.clear()
                     continue
-                # after a pause, renewals that arrived meanwhile are still unread
+                # After a pause, renewals that arrived in the meantime are still unread.
                 is_lenient = loop.time() - due > _PAUSE_S and not is_lenient
-                with contextlib.suppress(RpcError):  # the next leader or the next check does it
+                with contextlib.suppress(RpcError):  # retried by the next check or the next leader
                     await self._lead()
                     if is_lenient:
                         self._ends = dict.fromkeys(self._ends, self._end_of_lease())
                     await self._expire(loop.time())
         finally:
-            for task in self._under_way.values():
+            for task in self._in_progress.values():
                 task.cancel()
-            await asyncio.gather(*self._under_way.values(), return_exceptions=True)
+            await asyncio.gather(*self._in_progress.values(), return_exceptions=True)
 
     async def _expire(self, now: float) -> None:
-        busy = {key[0] for key in self._under_way}
+        busy = {key[0] for key in self._in_progress}
         ended = [lease for lease in self._ended(now) if lease not in busy]
         if not ended:
             return

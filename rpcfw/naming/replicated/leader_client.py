@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LOOK_S = 0.05
-"""Interval for checking who leads, in case the leader hangs and is replaced during a request."""
+_POLL_S = 0.05
+"""The polling interval for leader changes, in case the leader hangs and is replaced during a request."""
 _FOR_CLIENTS = (
     Code.ABORTED,
     Code.FAILED_PRECONDITION,
@@ -27,11 +27,11 @@ _FOR_CLIENTS = (
 
 
 class LeaderClient:
-    """Calls the leader, and repeats the call when another member takes over. All requests are idempotent.
+    """Calls the leader, and retries when another member takes over. All requests are idempotent.
 
     Args:
-        member: the Raft member, which knows the leader.
-        own: this member's own service, used while it leads.
+        member: the Raft member, used to find the leader.
+        own: this member's own service, used while it is the leader.
         clients: clients for the other members, by address.
     """
 
@@ -57,7 +57,7 @@ class LeaderClient:
                 asking = asyncio.ensure_future(question(leader))
                 try:
                     while not asking.done() and self._member.status.leader == status.leader:
-                        await asyncio.wait([asking], timeout=min(_LOOK_S, max(0.0, ends_at - loop.time())))
+                        await asyncio.wait([asking], timeout=min(_POLL_S, max(0.0, ends_at - loop.time())))
                         if loop.time() >= ends_at:
                             break
                     if asking.done():
@@ -69,14 +69,14 @@ class LeaderClient:
                     asking.cancel()
                     await asyncio.wait([asking])
             if loop.time() >= ends_at:
-                raise RpcError(Code.UNAVAILABLE, self._why(status.voters))
-            await asyncio.sleep(_LOOK_S)
+                raise RpcError(Code.UNAVAILABLE, self._no_leader_message(status.voters))
+            await asyncio.sleep(_POLL_S)
 
-    def _why(self, voters: tuple[str, ...]) -> str:
+    def _no_leader_message(self, voters: tuple[str, ...]) -> str:
         majority = len(voters) // 2 + 1
         return (
-            f"{self._member.status.address} finds no leader, so nothing can be registered: {majority} of "
-            f"{', '.join(voters)} must run and reach each other"
+            f"{self._member.status.address} has no leader, so nothing can be registered: {majority} of "
+            f"{', '.join(voters)} must be running and able to reach each other"
         )
 
     async def close(self) -> None:

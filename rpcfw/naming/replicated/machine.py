@@ -1,7 +1,7 @@
-"""The replicated state of a registry: a table that only changes by commands of the log.
+"""The replicated state of a registry: a table that changes only through log commands.
 
-Every member applies the same commands in the same order, so nothing here reads a clock, and a lease only ends by a
-command. Only the leader knows renewals.
+Every member applies the same commands in the same order. This module therefore never reads a clock, and a lease only
+ends through a command. Only the leader tracks renewals.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ class RegistryMachine:
         self._bounds = RegistryLimits()
 
     def apply(self, command: bytes) -> list[Refusal] | None:
-        """Apply a command. Gives the refused registrations and names, or None for the renewal of an unknown lease.
+        """Apply a command and return the rejected registrations and names, or None when renewing an unknown lease.
 
         Raises:
-            RpcError: the same error at every member; see `LeaseTable.register`.
-            UnknownCommand: a newer version of rpcfw has written the command. No further command is applied.
+            RpcError: if the command is rejected, identically on every member. See `LeaseTable.register`.
+            UnknownCommand: if a newer rpcfw version wrote the command. No further commands are applied.
         """
         if self.fault:
             raise UnknownCommand(self.fault)
@@ -92,7 +92,7 @@ class RegistryMachine:
         return self.table.register(self._advance_clock(change.at), change.client, lease, read, change.names)
 
     def save(self) -> bytes:
-        """Encode the state for a snapshot. Raises ValueError after an unreadable command: the log is still needed."""
+        """Serialize the state. Raises `ValueError` after an unreadable command, which must stay in the log."""
         if self.fault:
             raise ValueError(self.fault)
         return msgspec.msgpack.encode(

@@ -31,7 +31,7 @@ class Renewals:
         """Renew a lease with the next batch. Raises RpcError when no leader answers."""
         if self._sending is None or len(self._next) >= _MAX_BATCH:
             self._next = []
-            with detached():  # it serves many callers and must not have the deadline of one
+            with detached():  # the batch must not inherit one caller's deadline
                 self._sending = asyncio.create_task(self._send(self._next))
             self._tasks.add(self._sending)
             self._sending.add_done_callback(self._ended)
@@ -48,7 +48,7 @@ class Renewals:
     def _ended(self, task: asyncio.Task[list[Granted | None]]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # nobody may be waiting for it
+            task.exception()  # mark the exception as retrieved
 
     async def close(self) -> None:
         """Stop sending."""

@@ -1,8 +1,8 @@
 """`RegistryMember`, the `NameService` of one member of a replicated registry.
 
-It serves lists of servers from its own copy, even when it has lost the other members: an old list is better than none,
-since clients check themselves which servers answer. It then marks the list as possibly incomplete. Changes and lookups
-of names go through the leader.
+A member serves server lists from its local copy, even when it has lost contact with the other members. It then marks
+the lists as possibly incomplete. A stale list is better than none, because clients check which servers respond. Changes
+and name lookups go through the leader.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _CHANGING_S = 4.0
 """How long a change waits for a leader. An election takes about two seconds, and clients wait five."""
 _READING_S = 3.0
-"""How long a lookup of a name waits. By then, a client that asked several members has another one's answer."""
+"""How long a name lookup waits for a leader. By then, a client that asked several members has another reply."""
 _ALONE_S = 3.0
 """After this time without a leader, a member's data may be incomplete."""
 _LONG_AGO_S = 86_400.0
@@ -91,7 +91,7 @@ class RegistryMember(NameService):
         await self.register(lease, number, [], [])
 
     async def unbind(self, name: str) -> bool:
-        """See `NameService.unbind`. A repeated request does not remove a later binding of the name."""
+        """See `NameService.unbind`. A retry does not remove a later binding of the name."""
         await self._catch_up(_CHANGING_S)
         holder = self._machine.table.holder(name)
         if holder is not None:
@@ -136,7 +136,7 @@ class RegistryMember(NameService):
     def _status(self) -> RegistryStatus:
         if not self._is_current:
             return self._alone()
-        now = self._clock.now()  # seconds since the first leader started, with which servers register at once
+        now = self._clock.now()  # time since the first leader started and servers began to register
         return RegistryStatus(now, max(0.0, self._machine.table.lease_s - now))
 
     def _alone(self) -> RegistryStatus:
@@ -152,7 +152,7 @@ class RegistryMember(NameService):
                     self._applied.clear()
                     await self._applied.wait()
         except TimeoutError:
-            message = "this registry is behind its leader and does not catch up; ask another one"
+            message = "this registry member is lagging behind the leader; try another member"
             raise RpcError(Code.UNAVAILABLE, message) from None
 
     def _on_applied(self, lease: str) -> None:
@@ -180,7 +180,7 @@ class RegistryMember(NameService):
             await self._leader_client.close()
 
     async def _check_contact(self) -> None:
-        """Check the contact to the other members, and tell watchers when it changes."""
+        """Monitor contact with the other members, and notify watchers when it changes."""
         loop = asyncio.get_running_loop()
         heard_at = told_at = loop.time()
         while True:

@@ -1,4 +1,4 @@
-"""`serve` runs one member of a replicated registry: it puts the parts together and checks the member's folder."""
+"""`serve`, which assembles one member of a replicated registry and validates its data directory."""
 
 from __future__ import annotations
 
@@ -29,8 +29,7 @@ _IDENTITY = "registry.json"
 _FORMAT = 1
 _OPTIONS = ConnectionOptions(attempt_s=0.3, first_backoff_s=0.05, max_backoff_s=0.2, busy_poll_turns=0)
 _MEMBER_OPTIONS = MemberOptions(
-    # Only registrations wait for an election, so it starts late, after 1 to 2 s of silence: a busy machine keeps its
-    # lead.
+    # Only registrations wait for an election, so use a long timeout (1 to 2 s) that a busy leader will not exceed.
     protocol=Options(election_ticks=100, heartbeat_ticks=20),
     max_command_bytes=8 * 1024 * 1024,
     compact_after_bytes=16 * 1024 * 1024,
@@ -38,14 +37,14 @@ _MEMBER_OPTIONS = MemberOptions(
 
 
 class _Identity(msgspec.Struct):
-    """The content of the file that says whose folder it is."""
+    """The contents of the file that records which member owns a data directory."""
 
     address: str
     peers: list[str]
     format: int = 0
 
 
-def serve(  # noqa: PLR0913  # what a member is made of, one each
+def serve(  # noqa: PLR0913
     listen: str | Endpoint | Sequence[str | Endpoint] = f"tcp://127.0.0.1:{DEFAULT_PORT}",
     *,
     peers: Sequence[str | Endpoint],
@@ -57,23 +56,30 @@ def serve(  # noqa: PLR0913  # what a member is made of, one each
     grace_s: float = 10.0,
     transports: Mapping[str, Transport] | None = None,
 ) -> Server:
-    """A server that runs one member of a replicated registry, like ``rpcfw registry --peers``.
+    """Create a server that runs one member of a replicated registry, like `rpcfw registry --peers`.
 
     Args:
-        listen: one endpoint or several.
-        peers: the addresses at which the members reach each other, including this one; the same list at each member.
-            The query may have options of a client: ``tls://10.0.0.5:7400?ca=ca.pem``.
-        data: a folder, or a storage, for this member alone.
-        advertise: which of the peers this member is, if none of `listen` is among them.
+        listen: the endpoint or endpoints to listen on.
+        peers: the addresses of all members, including this one. Use the same list on every member. An address may
+            include client options, such as `tls://10.0.0.5:7400?ca=ca.pem`.
+        data: the directory or storage for this member's data. It must not be shared.
+        advertise: this member's address in `peers`. Required if `listen` is not one of them.
         lease_s: how long a registration remains after its server has died, in seconds. The leader's value applies.
-        bounds: limits of the registry. The leader's apply.
-        limits: limits of the server; by default, wide enough that `bounds` apply first.
-        grace_s: how long a drain waits for calls in progress; watches end at once.
-        transports: by scheme; the standard ones by default.
+        bounds: the registry's resource limits. The leader's values apply.
+        limits: the server's limits. The defaults are high enough that `bounds` is reached first.
+        grace_s: how long a graceful shutdown waits for calls in progress. Watches end immediately.
+        transports: the transports by URL scheme. Defaults to the built-in transports.
 
     Raises:
-        ValueError: an endpoint, the lease or the peers cannot be used.
-        OSError: the folder cannot be used; another process may have locked it.
+        ValueError: if an endpoint, `lease_s` or `peers` is invalid.
+        OSError: if the data directory cannot be used, for example because another process has locked it.
+
+    Example:
+        ```python
+        peers = ["tcp://10.0.0.5:7400", "tcp://10.0.0.6:7400", "tcp://10.0.0.7:7400"]
+        async with rpcfw.naming.replicated.serve(peers[0], peers=peers, data="/var/lib/registry") as server:
+            await server.wait_closed()
+        ```
     """
     endpoints = [Endpoint.parse(one) for one in ([listen] if isinstance(listen, str | Endpoint) else listen)]
     members = {endpoint.address: endpoint for endpoint in map(Endpoint.parse, peers)}
@@ -115,25 +121,25 @@ def serve(  # noqa: PLR0913  # what a member is made of, one each
 def own_address(
     listen: Sequence[Endpoint], peers: Sequence[str], advertise: str | Endpoint | None = None
 ) -> str:
-    """The address of this member among the peers. Raises ValueError."""
+    """Return this member's address in `peers`. Raises `ValueError` if there is none."""
     known = ", ".join(peers)
     if advertise is not None:
         own = Endpoint.parse(advertise).address
         if own not in peers:
-            raise ValueError(f"{own} is none of the peers, which are {known}: advertise one of these")
+            raise ValueError(f"{own} is not one of the peers ({known}); advertise one of them")
         return own
     for endpoint in listen:
         if endpoint.address in peers:
             return endpoint.address
     addresses = ", ".join(endpoint.address for endpoint in listen)
     raise ValueError(
-        f"{addresses} is none of the peers, which are {known}: add it to them, or say which of them this is with "
-        "--advertise, in a program advertise="
+        f"{addresses} is not one of the peers ({known}); add it to the peers, or select one with "
+        "--advertise (advertise= in Python)"
     )
 
 
 async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
-    """Mark a folder as this member's. Raises ValueError when it belongs to another member or registry."""
+    """Mark a data directory as this member's. Raises `ValueError` if it belongs to another member or registry."""
     if _IDENTITY not in await storage.list_files():
         identity = _Identity(own, sorted(peers), _FORMAT)
         await storage.replace(_IDENTITY, msgspec.json.encode(identity))
@@ -146,10 +152,10 @@ async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
         )
     if identity.address != own:
         raise ValueError(
-            f"the folder has the data of {identity.address}, not of {own}: give each member its own"
+            f"the folder has the data of {identity.address}, not of {own}; use a separate folder for each member"
         )
     if identity.peers != sorted(peers):
         raise ValueError(
-            f"the folder is of a registry with the peers {', '.join(identity.peers)}: start with these, or start every "
-            "member with a new folder, where servers register again by themselves"
+            f"the folder belongs to a registry with the peers {', '.join(identity.peers)}; use these peers, or start "
+            "every member with a new folder (servers register again automatically)"
         )

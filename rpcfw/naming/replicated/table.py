@@ -1,4 +1,4 @@
-"""The table of a replicated registry. It can be saved, and its leases only end when the leader says so."""
+"""The table of a replicated registry. It supports snapshots, and its leases only end through log commands."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class ReplicatedTable(LeaseTable):
     """A `LeaseTable` that is changed by the commands of a log."""
 
     def govern(self, lease_s: float, bounds: RegistryLimits) -> None:
-        """Use a new leader's settings."""
+        """Apply a new leader's settings."""
         self._lease_s, self._bounds = lease_s, bounds
 
     @property
@@ -85,7 +85,7 @@ class ReplicatedTable(LeaseTable):
             self.unbind(name)
 
     def holder(self, name: str) -> tuple[str, int] | None:
-        """The lease that holds a name, and the number of its claim."""
+        """Return the lease that holds a name and the number of its claim, or None."""
         binding = self._names.get(name)
         if binding is None:
             return None
@@ -96,7 +96,7 @@ class ReplicatedTable(LeaseTable):
     def is_kept(
         self, lease_id: str, number: int, registrations: Sequence[str], names: Sequence[Claim]
     ) -> bool:
-        """Whether a request to register would change nothing and would not be refused."""
+        """Return whether a register request would succeed without changing anything."""
         lease = self._leases.get(lease_id)
         return (
             lease is not None
@@ -108,7 +108,7 @@ class ReplicatedTable(LeaseTable):
         )
 
     def is_whole(self, lease_id: str) -> bool:
-        """Whether all registrations of a lease are in the table, so that a renewal changes nothing."""
+        """Return whether all registrations of a lease are in the table, so that a renewal changes nothing."""
         by_service = self._by_service
         return all(
             (of_service := by_service.get(registration.service)) is not None and key in of_service.entries
@@ -116,14 +116,14 @@ class ReplicatedTable(LeaseTable):
         )
 
     def taken_from(self, lease_id: str, number: int) -> list[Refusal] | None:
-        """The names that a lease has lost; None when it is unknown or has another number."""
+        """Return the names that a lease has lost, or None if the lease or number is unknown."""
         lease = self._leases.get(lease_id)
         return lease.refusals() if lease is not None and lease.number == number else None
 
     # ------------------------------------------------------------------------------------------------ snapshots
 
     def saved(self) -> SavedTable:
-        """The content, for a snapshot."""
+        """Return the contents for a snapshot."""
         indexes = {lease_id: index for index, lease_id in enumerate(self._leases)}
         return SavedTable(
             self._revision,

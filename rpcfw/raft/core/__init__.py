@@ -1,7 +1,7 @@
-"""Raft as a state machine: no network, no disk, no clock, no asyncio. A driver brings all of these.
+"""Raft as a state machine: a driver provides the network, the disk and the clock. Nothing here uses asyncio.
 
-`Node` is the machine, `Ready` what it wants done, `Stored` what it starts from. The messages are plain dataclasses.
-After each tick, message, request and sync a driver asks what is to be done. The simplest one syncs each time::
+`Node` is the state machine, `Ready` its pending work, and `Stored` its initial state. Messages are dataclasses.
+The driver calls `ready` after each tick, message, request and sync. The simplest driver syncs every time::
 
     ready = node.ready()
     if ready is not None:

@@ -1,7 +1,7 @@
-"""Who belongs to a cluster, and what its majority has reached.
+"""Cluster membership and quorum calculations.
 
-A configuration is a value: it changes by a log entry that holds the next one. Joint consensus is section 6 of the
-Raft paper (Ongaro and Ousterhout, 2014), learners are section 4.2.1 of the thesis (Ongaro, 2014).
+A configuration is immutable and is replaced through a log entry. See section 6 of the Raft paper (Ongaro and
+Ousterhout, 2014) for joint consensus, and section 4.2.1 of the thesis (Ongaro, 2014) for learners.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ class Configuration:
     """The members of a cluster.
 
     Attributes:
-        voters: a majority of them decides.
-        outgoing: the voters before a change that is under way; until it is complete their majority must agree too.
-        learners: they receive the log, and neither vote nor count.
+        voters: the members that vote and count towards a majority.
+        outgoing: the previous voters during a membership change. A majority of them is also required until the change
+            is complete.
+        learners: the members that receive the log but do not vote or count towards a majority.
     """
 
     voters: tuple[str, ...] = ()
@@ -31,17 +32,17 @@ class Configuration:
 
     @property
     def members(self) -> frozenset[str]:
-        """Everybody who receives the log."""
+        """All members that receive the log."""
         return frozenset((*self.voters, *self.outgoing, *self.learners))
 
     def has_voter(self, node: str) -> bool:
-        """Whether the node's vote counts."""
+        """Return whether the node is a voter."""
         return node in self.voters or node in self.outgoing
 
     def reached(self, values: Mapping[str, int]) -> int:
-        """The highest value that a majority has reached, of both sets of voters in a joint configuration.
+        """Return the highest value reached by a majority, or by both majorities in a joint configuration.
 
-        A voter without a value counts as 0. Without voters nothing is ever reached.
+        A voter without a value counts as 0. The result is 0 if there are no voters.
         """
         value = _reached_by_majority(self.voters, values)
         return min(value, _reached_by_majority(self.outgoing, values)) if self.outgoing else value

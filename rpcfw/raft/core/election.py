@@ -1,4 +1,4 @@
-"""Elections: who gets this node's vote, and who has won (section 5.2 and 5.4.1 of the paper; pre-vote: thesis, 9.6)."""
+"""Leader election (sections 5.2 and 5.4.1 of the Raft paper) and pre-vote (section 9.6 of the thesis)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Election:
-    """One attempt of this node to become the leader, or with `pre_vote` to find out whether it would.
+    """One attempt to become the leader or, with `pre_vote`, to check whether an attempt would succeed.
 
-    A node's own vote counts once it is on disk: one that wins alone and forgets it could win the same term twice.
+    The node's own vote counts only after it is on disk. Otherwise a single voter could crash and win the same term
+    twice.
     """
 
     def __init__(self, replica: Replica, pre_vote: bool, transfer: bool = False) -> None:
@@ -35,7 +36,7 @@ class Election:
             self.count(replica.id, granted=True, recovery=replica.recovery)
 
     def count(self, voter: str, granted: bool, recovery: int) -> None:
-        """Note a vote. That of a voter that is recovering counts only with those of all others."""
+        """Record a vote. The vote of a recovering node counts only if the election is unanimous."""
         if granted and recovery:
             self._recovering[voter] = recovery
         elif granted:
@@ -45,7 +46,7 @@ class Election:
 
     @property
     def won(self) -> bool:
-        """Whether a majority is for this node, or all voters, some of whom are recovering (see `recovery`)."""
+        """Whether this node has the votes of a majority, or of all voters if some are recovering (see `recovery`)."""
         log = self._replica.log
         if self._has_majority:
             return True
@@ -61,22 +62,22 @@ class Election:
 
     @property
     def recovering(self) -> Mapping[str, int]:
-        """Whose votes were needed although they are recovering, with the numbers of their recoveries."""
+        """The recovering voters whose votes were needed to win, with their recovery numbers."""
         return {} if self._has_majority else self._recovering
 
     @property
     def obstacle(self) -> str:
-        """Why it is not won yet, for people."""
+        """A human-readable reason why the election has not been won yet."""
         configuration, recovering = self._replica.log.configuration, self._recovering.keys()
         voters = {*configuration.voters, *configuration.outgoing}
         heard = {voter for voter in voters if not self._open[voter]} | self._granted.keys() | recovering
         silent = ", ".join(sorted(voters - heard))
         if silent and voters & heard <= recovering:
-            return f"a new cluster begins when all its voters are there, and nothing is heard of {silent}"
+            return f"a new cluster needs all of its voters to start; no response from {silent}"
         if silent and configuration.reached(dict.fromkeys(heard, 1)) == 0:
-            return f"a majority of the members cannot be reached: nothing is heard of {silent}"
+            return f"a majority of the members cannot be reached; no response from {silent}"
         if not silent and recovering and configuration.reached(dict.fromkeys(voters - recovering, 1)) == 0:
-            return f"too many have lost their disks: {', '.join(sorted(recovering))}"
+            return f"too many voters have lost their disks: {', '.join(sorted(recovering))}"
         return ""
 
     @property
@@ -86,14 +87,14 @@ class Election:
 
 
 def answer(replica: Replica, request: RequestVote, hears_leader: bool) -> bool:
-    """Decide on a request for a vote, and reply.
+    """Grant or reject a vote request, and send the reply.
 
-    While this node hears a leader it refuses, and does not even learn the term: otherwise a node that was away, or was
-    removed, could depose a healthy leader (section 6), and reads by lease would be wrong. An unanswered pre-vote would
-    leave the sender behind if its term is old, so that is always answered.
+    A node that has heard from a leader recently rejects the request and does not update its term. Otherwise a
+    disconnected or removed node could disrupt a healthy leader (section 6), and lease reads would be unsafe. A pre-vote
+    always gets a reply, so that a sender with an old term can catch up.
 
     Returns:
-        Whether it gave its vote.
+        Whether the vote was granted.
     """
     log = replica.log
     up_to_date = (request.last_term, request.last_index) >= (log.last_term, log.last_index)

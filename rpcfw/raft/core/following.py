@@ -1,4 +1,4 @@
-"""What a follower does with what its leader sends: take entries, say what is missing, confirm what is on disk.
+"""The follower role: append the leader's entries, report missing ones, and acknowledge those that are on disk.
 
 See "AppendEntries RPC" in figure 2 of the Raft paper, and section 7 for snapshots.
 """
@@ -18,14 +18,14 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Following:
-    """One node behind one leader, for as long as it hears it."""
+    """The state of a follower while it follows one leader."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._agreed = 0  # the log is known to be the leader's up to here
+        self._agreed = 0  # the log matches the leader's up to this index
 
     def take(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> None:
-        """Take a message of the leader, and reply."""
+        """Handle a message from the leader and send the reply."""
         if isinstance(message, Heartbeat):
             self._on_heartbeat(message)
         elif isinstance(message, AppendEntries):
@@ -36,7 +36,7 @@ class Following:
     def _on_append(self, message: AppendEntries) -> None:
         replica, log = self._replica, self._replica.log
         previous = message.prev_index
-        if previous < log.start_index:  # all of that was committed long ago
+        if previous < log.start_index:  # these entries are already committed and compacted
             self._accept(message.sender, replica.commit)
         elif log.term_at(previous) != message.prev_term:
             index, term = log.may_agree(previous, message.prev_term)
@@ -57,7 +57,7 @@ class Following:
         if first <= log.last_index:
             if first <= replica.commit:
                 raise LogDamaged(
-                    f"{replica.id} has committed entry {first}, and {replica.leader} has another one"
+                    f"{replica.id} has committed entry {first}, but {replica.leader} sent a different one"
                 )
             log.truncate(first)
         log.extend(entries[position:])
@@ -72,9 +72,8 @@ class Following:
         replica = self._replica
         if message.recovered == replica.recovery:
             replica.recovery = 0
-        replica.commit_to(
-            min(message.commit, self._agreed)
-        )  # the leader may not know yet that this disk was replaced
+        # The leader may not know yet that this disk was replaced.
+        replica.commit_to(min(message.commit, self._agreed))
         received = max(self._agreed, replica.commit)
         match = min(received, replica.log.synced)
         reply = HeartbeatReply(replica.term, replica.id, message.round, match, received, replica.recovery)
@@ -84,7 +83,7 @@ class Following:
         replica, snapshot = self._replica, message.snapshot
         if snapshot.index > replica.commit:
             if replica.log.term_at(snapshot.index) == snapshot.term:
-                replica.commit_to(snapshot.index)  # the log has it all, and perhaps more (figure 13)
+                replica.commit_to(snapshot.index)  # the log already has these entries (figure 13)
             else:
                 replica.restore(snapshot)
         self._accept(message.sender, max(snapshot.index, replica.commit))

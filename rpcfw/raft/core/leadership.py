@@ -1,7 +1,7 @@
-"""What a leader does during its term: replicate, commit, prove that it still leads, change members, hand over.
+"""The leader role: replication, commits, heartbeats, membership changes and leadership transfer.
 
-It begins with an entry of its own term. Until that one is committed the leader does not know how much is: entries of
-earlier terms are never committed by counting who has them (section 5.4.2 and figure 8 of the paper).
+A leader first appends an entry of its own term, and does not know the commit index until that entry is committed.
+Entries of earlier terms are never committed by counting replicas (section 5.4.2 and figure 8 of the Raft paper).
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Leadership:
-    """One term of one leader. It ends with the object.
+    """The state of a leader during one term.
 
     Args:
-        recovering: whose votes it needed although they are recovering, with the numbers of their recoveries.
+        recovering: the recovering voters whose votes were needed to win, with their recovery numbers.
 
     Attributes:
-        progress: of each member, this node included.
-        successor: who is to take over, and until then no commands are taken.
-        asked: who was told to do so, as it had the whole log.
+        progress: the replication progress of each member, including this node.
+        successor: the target of a leadership transfer. Commands are rejected while it is set.
+        asked: the successor, once it has the whole log and was sent `TimeoutNow`.
     """
 
     def __init__(self, replica: Replica, recovering: Mapping[str, int]) -> None:
@@ -45,16 +45,16 @@ class Leadership:
         self._recoveries = Recoveries(recovering, self._first_index)
         self._is_founding = bool(recovering) and replica.log.is_new
         self.progress: dict[str, Progress] = {}
-        self._meet_members()
+        self._update_members()
         self._append()
 
     # ----------------------------------------------------------------------------------------------------- time
 
     def tick(self) -> bool:
-        """Let time pass.
+        """Advance the clock by one tick.
 
         Returns:
-            False when no majority has been heard for an election timeout: another may lead by now (thesis, 6.2).
+            False if no majority has responded for an election timeout, so there may be a new leader (thesis, 6.2).
         """
         self._now += 1
         options = self._replica.options
@@ -72,7 +72,7 @@ class Leadership:
         return True
 
     def skip(self, ticks: int) -> None:
-        """Let time pass in which this node could not hear anybody; leases go on all the same."""
+        """Account for ticks during which the process was paused. They count against the lease but not the followers."""
         self._now += ticks
         self._successor_until += ticks
         for progress in self.progress.values():
@@ -81,12 +81,12 @@ class Leadership:
 
     @property
     def ticks_to_heartbeat(self) -> int:
-        """When the next round of heartbeats is due."""
+        """The number of ticks until the next heartbeat round."""
         heartbeat_ticks = self._replica.options.heartbeat_ticks
         return heartbeat_ticks - self._now % heartbeat_ticks
 
     def _begin_round(self) -> None:
-        """Send a heartbeat to everybody."""
+        """Send a heartbeat to every other member."""
         replica = self._replica
         self._round += 1
         self._round_began[self._round] = self._now
@@ -105,7 +105,7 @@ class Leadership:
         replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
 
     def _end_rounds(self) -> None:
-        """See which rounds a majority has replied to."""
+        """Complete the heartbeat rounds that a majority has acknowledged."""
         confirmed = self._reached({peer: progress.round for peer, progress in self.progress.items()})
         if confirmed in self._round_began:
             self._lease_from = self._round_began[confirmed]
@@ -125,7 +125,7 @@ class Leadership:
 
     @property
     def takes_commands(self) -> bool:
-        """Whether a majority could go on with them if this node crashed. In a new cluster that takes a moment."""
+        """Whether a majority could continue if this node crashed. This is briefly false in a new cluster."""
         self._is_founding = self._is_founding and not self._knows_commit
         return not self._is_founding
 
@@ -136,7 +136,7 @@ class Leadership:
         return entry
 
     def flush(self) -> None:
-        """Send every follower what it lacks, as far as it may be sent now."""
+        """Send each follower its missing entries, subject to flow control."""
         if self._reads.wants_round and self._knows_commit:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
@@ -145,7 +145,7 @@ class Leadership:
                 progress.send(peer, replica, self._now, self._round)
 
     def _hear(self, reply: AppendReply | HeartbeatReply, to_round: int = 0) -> Progress | None:
-        """The progress of a reply's sender; None when it is no member, or has lost its disk since."""
+        """Record a reply and return its sender's progress, or None if the sender was removed or lost its disk since."""
         progress = self.progress.get(reply.sender)
         if progress is None:
             return None
@@ -160,7 +160,7 @@ class Leadership:
         return progress
 
     def on_append_reply(self, reply: AppendReply) -> None:
-        """A follower has taken entries, or has refused them."""
+        """Handle a follower's acceptance or rejection of entries."""
         progress = self._hear(reply)
         if progress is None:
             return
@@ -171,7 +171,7 @@ class Leadership:
             progress.refused(reply, self._replica.log)
 
     def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
-        """A follower still follows."""
+        """Handle a follower's reply to a heartbeat."""
         progress = self._hear(reply, reply.round)
         if progress is None:
             return
@@ -180,7 +180,7 @@ class Leadership:
         self.advance_commit()
 
     def advance_commit(self) -> None:
-        """Commit what a majority has synced, if the last of it is of this term: then all before it is safe too."""
+        """Commit up to the last entry that a majority has synced, if that entry belongs to the current term."""
         replica = self._replica
         self.progress[replica.id].match = replica.log.synced
         if self._recoveries.pending:
@@ -193,18 +193,18 @@ class Leadership:
             self._hand_over()
 
     def _reached(self, values: dict[str, int]) -> int:
-        """What a majority has reached of those who are not recovering."""
+        """Return the highest value reached by a majority, ignoring recovering members."""
         for member in self._recoveries.pending:
             values.pop(member, None)
         return self._replica.log.configuration.reached(values)
 
     def match(self, member: str) -> int:
-        """Up to which entry a member has this log on its disk; 0 while it is recovering, or is no member."""
+        """Return the last index that a member has synced, or 0 if it is recovering or unknown."""
         progress = self.progress.get(member)
         return 0 if progress is None or member in self._recoveries.pending else progress.match
 
     def _end_recoveries(self) -> None:
-        """Tell those who have what they may have lost."""
+        """Notify the recovering members that have caught up."""
         replica, progress = self._replica, self.progress
         configuration = replica.log.configuration
         had_by_all = min(progress[voter].match for voter in (*configuration.voters, *configuration.outgoing))
@@ -228,7 +228,7 @@ class Leadership:
     # ---------------------------------------------------------------------------------------------------- reads
 
     def read(self, ticket: int) -> None:
-        """Find out from which entry on the application's state is fresh enough for a read that arrives now."""
+        """Determine the index that must be applied before a new read can be served."""
         if self._has_lease and self._knows_commit:
             self._replica.reads.append(ReadIndex(ticket, self._replica.commit))
         else:
@@ -236,35 +236,36 @@ class Leadership:
 
     @property
     def _has_lease(self) -> bool:
-        """Whether no other node can have been elected (thesis, 6.4.1).
+        """Whether the lease guarantees that no other leader has been elected (thesis, 6.4.1).
 
-        A successor that was asked to take over needs no election timeout to pass, however late it hears of it: from
-        then on this term has no lease.
+        A successor that receives `TimeoutNow` skips the election timeout, however late the message arrives. Sending one
+        therefore disables the lease for the rest of the term.
         """
         if self._lease_from is None or self._may_be_replaced:
             return False
         return self._now - self._lease_from <= self._replica.options.lease_ticks
 
     def end(self) -> None:
-        """This node leads no more."""
+        """Reject all pending reads because this node is no longer the leader."""
         self._replica.reads += self._reads.give_up()
 
     # -------------------------------------------------------------------------------------------------- members
 
     def change_members(self, voters: Iterable[str], learners: Iterable[str]) -> Entry:
-        """Begin a change to these members; it completes itself.
+        """Start a membership change, which then completes automatically.
 
         Raises:
-            ChangeRefused: the members make no cluster. `NotYet`: another change is under way, or voters lack the log.
+            ChangeRefused: if the new configuration is invalid.
+            NotYet: if another change is in progress, or voters do not have the log yet.
         """
         replica, current = self._replica, self._replica.log.configuration
         new_voters, new_learners = tuple(sorted(set(voters))), tuple(sorted(set(learners)))
         if not new_voters:
-            raise ChangeRefused("a cluster without voters could never decide anything: name at least one")
+            raise ChangeRefused("a cluster needs at least one voter")
         if both := set(new_voters) & set(new_learners):
             raise ChangeRefused(f"{', '.join(sorted(both))} cannot be both voter and learner")
         if self.successor is not None:
-            raise NotYet(f"{self.successor} is taking over: ask it, once it leads")
+            raise NotYet(f"{self.successor} is taking over as leader; retry there")
         if not self._knows_commit or current.is_joint or replica.log.configuration_index > replica.commit:
             raise NotYet("another change may be under way: try again when it is committed")
         self._check_voters(new_voters, current)
@@ -272,7 +273,7 @@ class Leadership:
         return self._change(Configuration(new_voters, outgoing, new_learners))
 
     def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
-        """Refuse voters who could elect nobody, as too few of them have the log."""
+        """Reject the new voters if too few of them have the log to elect a leader."""
         lacking = [voter for voter in voters if not self.match(voter)]
         new = [voter for voter in lacking if voter not in current.voters]
         if new:
@@ -287,11 +288,11 @@ class Leadership:
 
     def _change(self, configuration: Configuration) -> Entry:
         entry = self._append(configuration=configuration)
-        self._meet_members()
+        self._update_members()
         return entry
 
-    def _meet_members(self) -> None:
-        """Follow the latest configuration, committed or not (section 6)."""
+    def _update_members(self) -> None:
+        """Track the members of the latest configuration, whether or not it is committed (section 6)."""
         replica = self._replica
         members = replica.log.configuration.members | {replica.id}
         known, next_index = self.progress, replica.log.last_index + 1
@@ -301,7 +302,7 @@ class Leadership:
         self._recoveries.forget_others(members)
 
     def _complete_change(self) -> None:
-        """Once both majorities have the joint configuration, the old one is left."""
+        """Leave the joint configuration once it is committed."""
         log = self._replica.log
         current = log.configuration
         if current.is_joint and log.configuration_index <= self._replica.commit:
@@ -309,7 +310,7 @@ class Leadership:
 
     @property
     def is_over(self) -> bool:
-        """Whether this node has led its cluster into a configuration without itself."""
+        """Whether a configuration in which this node is not a voter has been committed."""
         log = self._replica.log
         return (
             not log.configuration.has_voter(self._replica.id)
@@ -319,10 +320,10 @@ class Leadership:
     # ------------------------------------------------------------------------------------------------- transfer
 
     def transfer(self, successor: str) -> None:
-        """Let another voter take over as soon as it has the whole log; no commands are taken meanwhile.
+        """Transfer leadership to a voter as soon as it has the whole log. Commands are rejected until then.
 
         Raises:
-            ChangeRefused: it cannot lead.
+            ChangeRefused: if the successor is not another voter.
         """
         replica = self._replica
         if successor == replica.id or successor not in replica.log.configuration.voters:
@@ -339,7 +340,7 @@ class Leadership:
             self._ask(successor)
 
     def resign(self) -> None:
-        """Ask the voter that has most of the log to take over."""
+        """Transfer leadership to the most up-to-date voter."""
         voters = self._replica.log.configuration.voters
         self._ask(max(voters, key=self.match))
 

@@ -1,7 +1,7 @@
-"""The log of one node: entries since the last snapshot, and how far they have been written.
+"""A node's in-memory log: the entries since the last snapshot, and how many of them are on disk.
 
-Only the current leader's entries ever replace others, and only from the first that differs (section 5.3 of the paper):
-a message that arrives late must not cut off what was confirmed since.
+Only entries from the current leader replace existing ones, starting at the first conflict (section 5.3 of the Raft
+paper). This prevents a delayed message from truncating entries that were acknowledged in the meantime.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from rpcfw.raft.core.configuration import Configuration
 from rpcfw.raft.core.messages import Entry, Snapshot
 
 _ENTRY_BYTES = 32
-"""What an entry takes in a message beside its data, about."""
+"""Approximate overhead of an entry in a message."""
 _term = attrgetter("term")
 
 
 class Log:
-    """Entries `start_index + 1` to `last_index`; of the one at `start_index` only the term is known.
+    """The entries from `start_index + 1` to `last_index`. Only the term is kept for the entry at `start_index`.
 
     Attributes:
-        snapshot: the latest. Some entries before it may be kept for followers that are a little behind.
-        synced: every entry up to here is known to be on disk.
-        truncations: how often entries were replaced, so that a write from before does not count for what came after.
+        snapshot: the latest snapshot. Some earlier entries may be kept for followers that lag behind.
+        synced: the last index that is known to be on disk.
+        truncations: the number of truncations, used to ignore writes that started before one.
     """
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
@@ -35,9 +35,8 @@ class Log:
             self.last_index, self.last_term = self.start_index, self.start_term
             entries = entries[1:]
         self.extend(entries)
-        if (
-            self.term_at(snapshot.index) != snapshot.term
-        ):  # an older log, of before the leader sent this snapshot
+        # The entries may predate a snapshot received from the leader.
+        if self.term_at(snapshot.index) != snapshot.term:
             self._begin(snapshot)
         self.synced = self._written = self.last_index
 
@@ -52,19 +51,18 @@ class Log:
 
     @property
     def configuration(self) -> Configuration:
-        """The latest in the log, committed or not: a node always uses that one (section 6)."""
+        """The latest configuration in the log, which applies even before it is committed (section 6)."""
         return self._configurations[-1][1]
 
     @property
     def configuration_index(self) -> int:
-        """Where the latest configuration stands."""
+        """The index of the latest configuration."""
         return self._configurations[-1][0]
 
     def may_lead(self, node: str, commit: int) -> bool:
-        """Whether the node votes in the latest configuration, or in one that holds until that is committed.
+        """Return whether the node is a voter in the last committed configuration or a later one.
 
-        A leader that removes itself may be the only one with the entry that does, and then nobody else could win
-        (thesis, 4.2.2).
+        A leader that removes itself may hold the only copy of that entry, so no other node could win (thesis, 4.2.2).
         """
         for index, configuration in reversed(self._configurations):
             if configuration.has_voter(node):
@@ -75,13 +73,13 @@ class Log:
 
     @property
     def is_new(self) -> bool:
-        """Whether nothing was ever asked of the cluster that wrote it: there are neither commands nor changes."""
+        """Whether the log has never contained a command or a membership change."""
         return not self.start_index and all(
             entry.data is None and entry.configuration is None for entry in self._entries
         )
 
     def term_at(self, index: int) -> int | None:
-        """The term of an entry, None where there is none or it is gone."""
+        """Return the term of an entry, or None if the entry does not exist or was compacted."""
         if index == self.last_index:
             return self.last_term
         if self.start_index < index < self.last_index:
@@ -89,11 +87,11 @@ class Log:
         return self.start_term if index == self.start_index else None
 
     def between(self, first: int, last: int) -> tuple[Entry, ...]:
-        """The entries from `first` to `last`, both included."""
+        """Return the entries from `first` to `last`, inclusive."""
         return tuple(self._entries[first - self.start_index - 1 : last - self.start_index])
 
     def batch(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries from `first` on, as many as fit, and at least one if there is any."""
+        """Return up to `max_bytes` of entries starting at `first`. The first entry is included even if it is larger."""
         start = end = first - self.start_index - 1
         entries = self._entries
         size = 0
@@ -105,10 +103,10 @@ class Log:
         return tuple(entries[start:end])
 
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
-        """The last entry up to `index` whose term is at most `term`, as index and term.
+        """Return the index and term of the last entry up to `index` whose term is at most `term`.
 
-        Another log that has `term` at `index` can be the same as this one up to there, and no further. Where each side
-        asks this in turn, one refusal skips a whole term (end of section 5.3).
+        This is the last point at which the log can match another log that has `term` at `index`. Both sides use it, so
+        that one rejection skips a whole term (end of section 5.3).
         """
         index = min(index, self.last_index)
         if index < self.start_index:
@@ -126,7 +124,9 @@ class Log:
     def append(self, entry: Entry) -> None:
         """Add the next entry."""
         if entry.index != self.last_index + 1:
-            raise ValueError(f"entry {entry.index} cannot follow entry {self.last_index}: one is missing")
+            raise ValueError(
+                f"entry {entry.index} cannot follow entry {self.last_index}: indexes must be consecutive"
+            )
         self._entries.append(entry)
         self.last_index, self.last_term = entry.index, entry.term
         if entry.configuration is not None and entry.index > self.snapshot.index:
@@ -138,7 +138,7 @@ class Log:
             self.append(entry)
 
     def first_new(self, entries: Sequence[Entry]) -> int | None:
-        """The position of the first entry that this log lacks, or has with another term; None when it has them all."""
+        """Return the position of the first missing or conflicting entry, or None if the log has them all."""
         if not entries or entries[0].index > self.last_index:
             return 0 if entries else None
         for position, entry in enumerate(entries):
@@ -158,13 +158,13 @@ class Log:
         self.truncations += 1
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Begin anew after a snapshot of the leader."""
+        """Reset the log to a snapshot received from the leader."""
         self._begin(snapshot)
         self.synced = 0  # the snapshot itself is yet to be written
         self.truncations += 1
 
     def snapshot_at(self, index: int) -> Snapshot:
-        """What a snapshot of the state after entry `index` has to say of itself."""
+        """Return the metadata for a snapshot taken after entry `index`."""
         term = self.term_at(index)
         if term is None:
             raise ValueError(
@@ -189,7 +189,7 @@ class Log:
     # ------------------------------------------------------------------------------------------------- writing
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """Entries that nobody was asked to write yet; from now on somebody is."""
+        """Return the entries that have not been handed out for writing, and mark them as handed out."""
         if self._written == self.last_index:
             return ()
         entries = self.between(self._written + 1, self.last_index)
@@ -197,6 +197,6 @@ class Log:
         return entries
 
     def mark_synced(self, index: int, truncations: int) -> None:
-        """Everything up to `index` is on disk, if nothing was replaced since it was taken."""
+        """Mark entries up to `index` as synced, unless the log was truncated after the write started."""
         if truncations == self.truncations and index > self.synced:
             self.synced = index

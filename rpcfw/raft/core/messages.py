@@ -1,7 +1,7 @@
-"""What nodes store and what they tell each other: plain values that any codec of typed dataclasses can send.
+"""Raft messages and persistent state, as dataclasses that any typed codec can serialize.
 
-Names follow figure 2 of the Raft paper. Every message has the term and the name of its sender; its receiver is named
-beside it in `Ready`. Heartbeats are messages of their own: their replies need not wait for a slow disk.
+Names follow figure 2 of the Raft paper. Every message carries its sender's term and name; the receiver is listed next
+to it in `Ready`. Heartbeats are separate messages so that their replies do not wait for a slow disk.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rpcfw.raft.core.configuration import Configuration
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One entry of the log: a command, a new configuration, or with neither the no-op that begins a leader's term."""
+    """A log entry: a command, a new configuration, or the no-op that starts a leader's term."""
 
     index: int
     term: int
@@ -24,10 +24,10 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a node must never forget: the latest term it has seen, and the candidate that it voted for in it.
+    """The persistent state of a node: the latest term it has seen and its vote in that term.
 
     Attributes:
-        recovery: not 0 in a node that may have forgotten something; see `recovery`.
+        recovery: nonzero if the node may have lost its disk; see the `recovery` module.
     """
 
     term: int = 0
@@ -37,7 +37,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Where a snapshot stands in the log. The application's state itself is the driver's (section 7)."""
+    """The metadata of a snapshot. The driver stores the application state itself (section 7)."""
 
     index: int = 0
     term: int = 0
@@ -46,11 +46,11 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """A candidate asks for a vote (section 5.2).
+    """A candidate's request for a vote (section 5.2).
 
     Attributes:
-        pre_vote: only asks whether it would win; `term` is the one it would begin then (thesis, 9.6).
-        transfer: the leader itself asked the sender to take over, so that the leader's being alive is no objection.
+        pre_vote: only check whether the sender would win. `term` is the term it would start (thesis, 9.6).
+        transfer: the leader asked the sender to take over, so voters must not reject it in favour of that leader.
     """
 
     term: int
@@ -63,10 +63,10 @@ class RequestVote:
 
 @dataclass(frozen=True, slots=True)
 class VoteReply:
-    """The answer. `term` is the voter's own, and of a granted pre-vote the one that was asked for.
+    """The reply to `RequestVote`. `term` is the voter's term, or the requested term for a granted pre-vote.
 
     Attributes:
-        recovery: the sender may have forgotten what it had promised; see `recovery`.
+        recovery: nonzero if the sender may have lost its disk; see the `recovery` module.
     """
 
     term: int
@@ -78,7 +78,7 @@ class VoteReply:
 
 @dataclass(frozen=True, slots=True)
 class AppendEntries:
-    """Entries that follow the one at `prev_index` (section 5.3); all up to `commit` are committed."""
+    """A request to append entries after `prev_index` (section 5.3). `commit` is the leader's commit index."""
 
     term: int
     sender: str
@@ -90,14 +90,14 @@ class AppendEntries:
 
 @dataclass(frozen=True, slots=True)
 class AppendReply:
-    """What became of entries, or of a snapshot.
+    """The reply to `AppendEntries` or `InstallSnapshot`.
 
     Attributes:
-        accepted: False when the log has no such entry at `prev_index`.
-        index: accepted: both logs are the same up to here, and synced. Otherwise they may be, at most up to here.
-        index_term: of the follower's entry at `index`, when it refused.
-        prev_index: what was asked for.
-        recovery: as in `VoteReply`.
+        accepted: False if the log has no matching entry at `prev_index`.
+        index: if accepted, the last index that matches and is synced. Otherwise, the last index that could match.
+        index_term: the term of the follower's entry at `index`, if rejected.
+        prev_index: the `prev_index` of the rejected request.
+        recovery: nonzero if the sender may have lost its disk.
     """
 
     term: int
@@ -111,12 +111,12 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The leader is there.
+    """A periodic message from the leader.
 
-    Its rounds are numbered, so that a reply says how late the follower still took it for the leader.
+    Rounds are numbered, so a reply shows how recently the follower accepted the sender as its leader.
 
     Attributes:
-        recovered: the receiver's recovery of this number is complete.
+        recovered: the number of the receiver's recovery, if that recovery is complete.
     """
 
     term: int
@@ -128,12 +128,12 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """The follower is there.
+    """The reply to `Heartbeat`.
 
     Attributes:
-        match: in this term both logs are known to be the same up to here, and synced.
-        received: the same, synced or not: what is missing here has been lost on the way.
-        recovery: as in `VoteReply`.
+        match: the last synced index that is known to match the leader's log in this term.
+        received: the last matching index, synced or not. The leader uses it to detect lost messages.
+        recovery: nonzero if the sender may have lost its disk.
     """
 
     term: int
@@ -146,10 +146,11 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """The entries that a follower needs are gone: it gets a snapshot (section 7).
+    """A snapshot for a follower that needs entries which were already compacted (section 7).
 
-    The driver sends the application's state along with it, and the receiver's steps the message when all of that has
-    arrived. The leader asks for it again after `Options.snapshot_ticks`: ignore that while it is being sent.
+    The sender's driver streams the application state with the message. The receiver's driver passes the message to its
+    node after the whole state has arrived. The leader repeats the message after `Options.snapshot_ticks`; the driver
+    should ignore this while a transfer is in progress.
     """
 
     term: int
@@ -159,7 +160,7 @@ class InstallSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """The leader asks the receiver to begin an election at once, to take over from it (thesis, 3.10)."""
+    """A request to start an election immediately, used for leadership transfer (thesis, 3.10)."""
 
     term: int
     sender: str

@@ -1,8 +1,8 @@
-"""One node of a Raft cluster, without I/O: time, messages and requests go in, `Ready`s come out.
+"""A Raft node without I/O. It consumes ticks, messages and requests, and produces `Ready` objects.
 
-The node changes roles here; what each role does is in `following`, `election` and `leadership`. The same input in the
-same order, with the same seed, gives the same output. After Ongaro and Ousterhout, "In Search of an Understandable
-Consensus Algorithm" (2014), and Ongaro's thesis "Consensus: Bridging Theory and Practice" (2014).
+This module handles role changes; the roles are in `following`, `election` and `leadership`. The node is deterministic
+for a given seed and input order. Based on Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
+(2014), and Ongaro's thesis "Consensus: Bridging Theory and Practice" (2014).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Role(Enum):
-    """What a node is at the moment."""
+    """The current role of a node."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -44,16 +44,16 @@ class Role(Enum):
 
 
 class Node:
-    """A node that talks to the world through its driver.
+    """A Raft node. A driver performs all I/O on its behalf.
 
-    The driver calls `tick` at a steady pace, `step` for each message that arrives, and after anything it did here
-    `ready`. It does what the `Ready` says, and calls `advance` when the writes are synced, which is something as well.
-    It need not wait for that: it may go on with ticks, messages and further `Ready`s.
+    The driver calls `tick` at a fixed interval, `step` for each incoming message, and `ready` after any other call. It
+    performs the work in the `Ready`, calls `advance` once the writes are synced, and then calls `ready` again. It may
+    continue to process ticks, messages and further `Ready` objects during a sync.
 
     Args:
-        node: this node's name, by which the others know it.
-        stored: what its disk holds.
-        rng: draws election timeouts; seeded differently on each node.
+        node: the name of this node in the cluster.
+        stored: the state loaded from disk.
+        rng: the source of random election timeouts. Seed it differently on each node.
     """
 
     def __init__(self, node: str, stored: Stored, rng: random.Random, options: Options | None = None) -> None:
@@ -63,11 +63,11 @@ class Node:
         self._leadership: Leadership | None = None
         self._tickets = 0
         self._obstacle = ""
-        # A node that was restarted may have promised a leader to elect no other, and no longer knows (see `answer`).
+        # Before a restart, the node may have promised a leader not to vote for others (see `answer`).
         self._silence = 0 if self._replica.term else self._replica.options.election_ticks
         self._reset_timer()
 
-    # --------------------------------------------------------------------------------------------- to look at
+    # --------------------------------------------------------------------------------------------- properties
 
     @property
     def id(self) -> str:
@@ -76,7 +76,7 @@ class Node:
 
     @property
     def role(self) -> Role:
-        """What it is at the moment."""
+        """The current role."""
         if self._leadership is not None:
             return Role.LEADER
         if self._election is not None:
@@ -85,79 +85,82 @@ class Node:
 
     @property
     def term(self) -> int:
-        """The latest term it has seen."""
+        """The latest term that this node has seen."""
         return self._replica.term
 
     @property
     def leader(self) -> str | None:
-        """The leader of that term, if it knows one."""
+        """The leader of the current term, if known."""
         return self._replica.leader
 
     @property
     def commit(self) -> int:
-        """The last entry that it knows to be committed."""
+        """The index of the last entry known to be committed."""
         return self._replica.commit
 
     @property
     def log(self) -> Log:
-        """Its log, to read."""
+        """The node's log. Do not modify it."""
         return self._replica.log
 
     @property
     def silence(self) -> int:
-        """For how many ticks a follower has heard no leader."""
+        """The number of ticks since this follower last heard from a leader."""
         return self._silence
 
     @property
     def successor(self) -> str | None:
-        """The member that this leader is handing over to."""
+        """The target of the leadership transfer in progress, if any."""
         return None if self._leadership is None else self._leadership.successor
 
     @property
     def asked_successor(self) -> str | None:
-        """The same, once that one was told to begin an election."""
+        """The target of the leadership transfer, once it has been asked to start an election."""
         leadership = self._leadership
         return leadership.asked if leadership is not None and leadership.successor else None
 
     @property
     def takes_commands(self) -> bool:
-        """Whether it is the leader, and will not refuse commands."""
+        """Whether this node is the leader and accepts commands."""
         leadership = self._leadership
         return leadership is not None and leadership.successor is None and leadership.takes_commands
 
     @property
     def obstacle(self) -> str:
-        """Why this node could not win its latest election, for people; empty where it may take a moment only."""
+        """A human-readable reason why the last election failed, or an empty string if the cause is transient."""
         return self._obstacle
 
     @property
     def matches(self) -> dict[str, int]:
-        """A leader knows of each member up to which entry it has the same log on its disk; 0 while it is recovering."""
+        """On the leader, the last index that each member has synced. The value is 0 for a recovering member."""
         leadership = self._leadership
         return (
             {} if leadership is None else {member: leadership.match(member) for member in leadership.progress}
         )
 
-    # --------------------------------------------------------------------------------------------- to ask for
+    # --------------------------------------------------------------------------------------------- requests
 
     def propose(self, data: bytes) -> Entry:
-        """Have a command replicated. It took effect once an entry with this index and this term is handed out.
+        """Append a command to the log and return its entry.
 
-        If another entry has that index, the command never will.
+        The command takes effect when an entry with the same index and term appears in `Ready.committed`. If a different
+        entry is committed at that index, the command is lost.
 
         Raises:
-            NotLeader: it says who is.
+            NotLeader: if this node is not the leader.
         """
         return self._lead().propose(data)
 
     def read(self) -> int:
-        """Ask for the point from which on a linearizable read can be answered. It comes in `Ready.reads`.
+        """Request a linearizable read. The result appears in `Ready.reads`.
+
+        Concurrent reads share one heartbeat round.
 
         Returns:
-            The read's ticket. Those that arrive together cost one round of heartbeats.
+            A ticket that identifies the read.
 
         Raises:
-            NotLeader: it says who is.
+            NotLeader: if this node is not the leader.
         """
         leadership = self._lead()
         self._tickets += 1
@@ -165,22 +168,22 @@ class Node:
         return self._tickets
 
     def change_members(self, voters: Iterable[str], learners: Iterable[str] = ()) -> Entry:
-        """Change the cluster to these members, while it goes on (joint consensus).
+        """Change the membership of the running cluster using joint consensus.
 
-        Let a new node be a learner first: as a voter that lacks the log it would hold up commands.
+        Add a new node as a learner first, because a voter without the log would delay commits.
 
         Raises:
-            NotLeader: it says who is.
-            ChangeRefused: another change is under way, or it makes no sense.
+            NotLeader: if this node is not the leader.
+            ChangeRefused: if the change is invalid or another one is in progress.
         """
         return self._lead().change_members(voters, learners)
 
     def transfer(self, successor: str) -> None:
-        """Let another voter lead. If it has not taken over after an election timeout, this node leads on.
+        """Transfer leadership to another voter. The transfer is abandoned after an election timeout.
 
         Raises:
-            NotLeader: it says who is.
-            ChangeRefused: it cannot lead.
+            NotLeader: if this node is not the leader.
+            ChangeRefused: if the successor is not another voter.
         """
         self._lead().transfer(successor)
 
@@ -190,23 +193,23 @@ class Node:
         return self._leadership
 
     def snapshot_at(self, index: int) -> Snapshot:
-        """What a snapshot of the application's state after entry `index` has to say of itself."""
+        """Return the metadata for a snapshot of the application state after entry `index`."""
         if index > self._replica.handed_out:
             raise ValueError(f"entry {index} was not applied yet: the last one is {self._replica.handed_out}")
         return self._replica.log.snapshot_at(index)
 
     def compact(self, snapshot: Snapshot, keep: int = 1000) -> None:
-        """Drop the entries that a snapshot replaces, once it is on disk.
+        """Discard the entries covered by a snapshot. Call this after the snapshot is on disk.
 
         Args:
-            keep: the latest of them stay, so that a follower that is a little behind needs no snapshot.
+            keep: the number of entries to keep before the snapshot, for followers that lag behind.
         """
         self._replica.log.compact(snapshot, keep)
 
-    # ------------------------------------------------------------------------------------------- what happens
+    # ------------------------------------------------------------------------------------------- time
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Advance the clock by one tick."""
         if self._leadership is not None:
             if not self._leadership.tick():
                 self._follow(self.term, None)
@@ -218,19 +221,19 @@ class Node:
 
     @property
     def quiet_ticks(self) -> int:
-        """The next tick at which something happens by itself, counted from now: a driver may sleep until then.
+        """The number of ticks until the next timeout. The driver may sleep until then.
 
-        It has to let all ticks pass that are due before it does anything else with this node.
+        The driver must deliver all elapsed ticks before it calls any other method.
         """
         if self._leadership is not None:
             return self._leadership.ticks_to_heartbeat
         return max(1, self._timeout - self._elapsed)
 
     def skip(self, ticks: int) -> None:
-        """Time has passed in which this node could neither hear nor say anything, as its process did not run.
+        """Account for ticks during which the process was paused.
 
-        What was sent to it meanwhile has not been read yet. So a leader still believes those it was about to give up,
-        and does not believe its lease; a follower does not begin an election with the next tick.
+        Messages sent during the pause are still unread. A leader therefore does not count the pause against its
+        followers, but does count it against its lease. A follower does not start an election on the next tick.
         """
         if self._leadership is not None:
             self._leadership.skip(ticks)
@@ -238,7 +241,7 @@ class Node:
             self._elapsed -= 1
 
     def campaign(self) -> None:
-        """Try to become the leader, as after an election timeout."""
+        """Start an election, as if the election timeout had expired."""
         if self._leadership is None:
             self._campaign(transfer=False)
 
@@ -252,7 +255,7 @@ class Node:
             self._conclude()
 
     def _conclude(self) -> None:
-        """Go on if the election is decided."""
+        """Change the role if the election is decided."""
         election = self._election
         if election is None:
             return
@@ -266,7 +269,7 @@ class Node:
             self._election = None
 
     def _follow(self, term: int, leader: str | None) -> None:
-        """Be a follower of this term."""
+        """Become a follower in the given term."""
         if term > self.term:
             self._replica.enter_term(term)
         self._replica.leader = leader
@@ -285,14 +288,14 @@ class Node:
     # ------------------------------------------------------------------------------------------------ messages
 
     def step(self, message: Message) -> None:
-        """Take a message. Late, repeated and reordered ones do no harm."""
+        """Process a message. Delayed, duplicated and reordered messages are safe."""
         _STEPS[type(message)](self, message)
 
     def _on_request_vote(self, request: RequestVote) -> None:
         ticks = self._replica.options.election_ticks
         hears_leader = (self._leadership is not None or self._silence < ticks) and not request.transfer
         if request.sender == self.leader and request.term > self.term:
-            hears_leader = False  # what is heard of it is old: it leads no more, or would not ask
+            hears_leader = False  # the leader itself is campaigning, so it has stepped down
         if not request.pre_vote:
             if hears_leader and request.term >= self.term:
                 return
@@ -312,7 +315,7 @@ class Node:
                 self._conclude()
 
     def _hear(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> Following | None:
-        """Note a sign of life of a leader; None, and a reply that says so, when its term is over."""
+        """Record a message from a leader. If its term is outdated, reject it and return None."""
         if message.term < self.term:
             self._replica.send(message.sender, AppendReply(self.term, self.id, accepted=False, index=0))
             return None
@@ -351,10 +354,10 @@ class Node:
             self._leadership.resign()
             self._follow(self.term, None)
 
-    # ---------------------------------------------------------------------------------------------- what to do
+    # ---------------------------------------------------------------------------------------------- pending work
 
     def ready(self) -> Ready | None:
-        """All that is to be done now, each thing once; None when there is nothing."""
+        """Return the pending work, or None if there is none. Each item is returned only once."""
         replica, log = self._replica, self._replica.log
         if self._leadership is not None:
             self._leadership.flush()
@@ -390,7 +393,7 @@ class Node:
         return ready
 
     def advance(self, ready: Ready) -> None:
-        """Everything that this and all earlier `Ready`s had to write is synced."""
+        """Report that the writes of this `Ready` and all earlier ones are synced."""
         if ready.hard_state is not None:
             self._replica.mark_synced(ready.hard_state)
         self._replica.log.mark_synced(*ready.written)

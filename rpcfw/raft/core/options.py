@@ -1,4 +1,4 @@
-"""What can be chosen for a node, and what it refuses."""
+"""Protocol options and the exceptions that a node raises."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """The same for every node of a cluster. Times are in ticks; with one each 10 ms, elections begin after 150-300 ms.
+    """Raft protocol options. Use the same values on every node of a cluster.
+
+    Times are in ticks. With the defaults and a 10 ms tick, an election starts after 150 to 300 ms.
 
     Attributes:
-        election_ticks: a follower that hears nothing begins an election after one to two times this.
-        heartbeat_ticks: between two rounds of heartbeats.
-        max_batch_bytes: of the entries in one message; a larger entry goes alone.
-        max_in_flight: messages with entries that a follower has not confirmed.
-        snapshot_ticks: a snapshot that was not confirmed in this time is sent again.
-        lease_drift: None: each read asks a majority whether the leader still leads. Otherwise the leader answers by
-            itself as long as no other can have been elected. The value says how many times as fast the fastest clock
-            may be as the slowest (1.1 is ten per cent). With worse clocks such reads may be stale, as with a driver
-            that takes a read after a pause before it has made up for the missed ticks.
+        election_ticks: the minimum election timeout. The actual timeout is random, up to twice this value.
+        heartbeat_ticks: the interval between heartbeats.
+        max_batch_bytes: the maximum size of the entries in one message. A larger entry is sent alone.
+        max_in_flight: the maximum number of unacknowledged append messages per follower.
+        snapshot_ticks: the time after which an unacknowledged snapshot is sent again.
+        lease_drift: set this to enable lease reads, which the leader serves without contacting a majority. The value is
+            the maximum ratio between the fastest and the slowest clock, such as 1.1 for ten percent. Reads may be stale
+            if the clocks drift more, or if the driver accepts a read after a pause before delivering the missed ticks.
+            With None, every read is confirmed by a majority.
     """
 
     election_ticks: int = 15
@@ -32,7 +34,7 @@ class Options:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
             raise ValueError(
                 f"heartbeat_ticks={self.heartbeat_ticks} must be at least 1 and below "
-                f"election_ticks={self.election_ticks}: followers would take a healthy leader for dead"
+                f"election_ticks={self.election_ticks}: otherwise followers time out between heartbeats"
             )
         if self.max_in_flight < 1 or self.max_batch_bytes < 1 or self.snapshot_ticks < 1:
             raise ValueError("max_in_flight, max_batch_bytes and snapshot_ticks must be at least 1")
@@ -43,24 +45,22 @@ class Options:
 
     @property
     def lease_ticks(self) -> int:
-        """How long after a round of heartbeats its leader cannot have been replaced; below 0 where reads use no lease.
+        """The duration of the leader's lease after a heartbeat round, or a negative number if leases are disabled.
 
-        A follower refuses to vote for `election_ticks` after a heartbeat. One tick is lost on either side, as messages
-        arrive between two.
+        A follower rejects votes for `election_ticks` after a heartbeat. One tick is subtracted on each side, because
+        messages arrive between ticks.
         """
         return -1 if self.lease_drift is None else int((self.election_ticks - 1) / self.lease_drift) - 1
 
 
 class NotLeader(Exception):
-    """Only the leader does this. `leader` is who that is, or is about to be, as far as this node knows."""
+    """Raised when a request requires the leader. `leader` is the current or next leader, if known."""
 
     def __init__(self, node: str, leader: str | None, is_leaving: bool = False) -> None:
         if is_leaving:
             message = f"{node} is handing over to {leader}; ask that one"
         elif leader == node:
-            message = (
-                f"{node} leads a new cluster, which takes commands once most voters have its log; ask again"
-            )
+            message = f"{node} is still initializing a new cluster; retry when a majority has its log"
         else:
             message = f"{node} is not the leader; " + (f"{leader} is" if leader else "there is none now")
         super().__init__(message)
@@ -69,12 +69,12 @@ class NotLeader(Exception):
 
 
 class ChangeRefused(Exception):
-    """The leader cannot do this now, or not at all; the message says why."""
+    """Raised when the leader rejects a membership change or a leadership transfer."""
 
 
 class NotYet(ChangeRefused):
-    """It may be able to in a moment."""
+    """Raised when a change is rejected temporarily and can be retried."""
 
 
 class LogDamaged(RuntimeError):
-    """A committed entry would change: some node has forgotten what it had confirmed. This node must not go on."""
+    """Raised when a committed entry would change because a node lost acknowledged data. The node must stop."""

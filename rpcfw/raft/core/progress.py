@@ -1,7 +1,7 @@
-"""What a leader knows of one follower, and how it sends it entries.
+"""The leader's replication progress and flow control for one follower.
 
-At first it does not know where the logs part: it probes, with one message at a time. Once a message was accepted it
-sends one after the other without waiting (thesis, 10.2.1). A follower that needs entries that are gone gets a snapshot.
+The leader first probes with one message at a time to find where the logs diverge. After a message is accepted, it
+pipelines messages without waiting (thesis, 10.2.1). A follower that needs compacted entries receives a snapshot.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Flow(Enum):
-    """How a follower is being sent entries."""
+    """The replication mode of a follower."""
 
     PROBE = "probe"
     PIPELINE = "pipeline"
@@ -23,13 +23,13 @@ class Flow(Enum):
 
 
 class Progress:
-    """The state of one follower. The leader has one for itself too, which is never sent anything.
+    """The replication progress of one follower. The leader also has an instance for itself, which sends nothing.
 
     Attributes:
-        match: both logs are the same up to here, and the follower has synced it.
-        next: the next entry to send.
-        heard_at: the leader's tick when the follower was last heard.
-        round: the latest round of heartbeats it has replied to.
+        match: the last index that matches the leader's log and is synced.
+        next: the index of the next entry to send.
+        heard_at: the leader's tick at the follower's last reply.
+        round: the latest heartbeat round that the follower has acknowledged.
     """
 
     __slots__ = ("_in_flight", "_resend_at", "_sent_in_round", "flow", "heard_at", "match", "next", "round")
@@ -40,14 +40,14 @@ class Progress:
         self.flow = Flow.PROBE
         self.heard_at = now
         self.round = 0
-        self._in_flight: deque[int] = deque()  # the last entry of each message that was not confirmed
+        self._in_flight: deque[int] = deque()  # last index of each unacknowledged message
         self._sent_in_round = 0
         self._resend_at = 0
 
     # ------------------------------------------------------------------------------------------------- sending
 
     def send(self, peer: str, replica: Replica, now: int, current_round: int) -> None:
-        """Send what the follower lacks, as far as it may be sent now."""
+        """Send the follower its missing entries, subject to flow control."""
         log = replica.log
         while self._may_send(log, replica.options.max_in_flight, now):
             self._sent_in_round = current_round
@@ -80,7 +80,7 @@ class Progress:
         return not self._in_flight
 
     def probe(self, next_index: int) -> None:
-        """Find out where the logs part, from `next_index` on."""
+        """Start probing at `next_index` for the point where the logs diverge."""
         self.flow = Flow.PROBE
         self.next = next_index
         self._in_flight.clear()
@@ -88,7 +88,7 @@ class Progress:
     # ------------------------------------------------------------------------------------------------- replies
 
     def confirmed(self, match: int, received: int) -> None:
-        """The follower has everything up to `received`, and has synced it up to `match`."""
+        """Record that the follower has received entries up to `received` and synced them up to `match`."""
         self.match = max(self.match, match)
         while self._in_flight and self._in_flight[0] <= self.match:
             self._in_flight.popleft()
@@ -99,9 +99,9 @@ class Progress:
             self.next = max(received, *self._in_flight, 0) + 1
 
     def refused(self, reply: AppendReply, log: Log) -> None:
-        """The follower lacks the entry before those it was sent: go back to where the logs may be the same.
+        """Handle a rejected append by moving back to the last index that could match.
 
-        Only the answer to the last probe counts. In the pipeline, a refusal of what was confirmed since is an old one.
+        Only the reply to the latest probe counts. While pipelining, rejections of acknowledged entries are outdated.
         """
         if self.flow is Flow.PROBE:
             if reply.prev_index != self.next - 1:
@@ -109,11 +109,11 @@ class Progress:
         elif self.flow is Flow.SNAPSHOT or reply.prev_index <= self.match:
             return
         index, _ = log.may_agree(reply.index, reply.index_term)
-        self.match = min(self.match, index)  # lower only if the follower has lost what it had confirmed
+        self.match = min(self.match, index)  # decreases only if the follower lost acknowledged entries
         self.probe(index + 1)
 
     def replied(self, reply: HeartbeatReply) -> None:
-        """The follower has heard a heartbeat: what was sent before that one has arrived by now, or is lost."""
+        """Handle a heartbeat reply. Messages sent before that heartbeat have either arrived or been lost."""
         self.round = max(self.round, reply.round)
         self.confirmed(reply.match, reply.received)
         if reply.round > self._sent_in_round:

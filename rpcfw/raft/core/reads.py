@@ -1,7 +1,7 @@
-"""Reads that are linearizable without an entry in the log (thesis, 6.4).
+"""Linearizable reads without a log entry (the ReadIndex protocol; thesis, 6.4).
 
-A leader may have been replaced without knowing it. So it notes how much is committed, asks a majority in a round of
-heartbeats whether it is still the leader, and answers from a state at least that late. Many reads share a round.
+A leader may have been replaced without knowing it. It therefore records its commit index, confirms its leadership with
+a heartbeat round, and serves the read once that index is applied. Concurrent reads share one round.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ class ReadQueue:
         self._asked: deque[tuple[int, int, list[int]]] = deque()
 
     def add(self, ticket: int) -> None:
-        """A read has arrived."""
+        """Queue a read."""
         self._waiting.append(ticket)
 
     @property
     def wants_round(self) -> bool:
-        """Whether reads wait, and no round is under way whose end they could wait for."""
+        """Whether reads are waiting and no round is in progress."""
         return bool(self._waiting) and not self._asked
 
     def begin_round(self, number: int, commit: int) -> None:
-        """All reads that wait take part in this round."""
+        """Assign all waiting reads to this round."""
         if self._waiting:
             self._asked.append((number, commit, self._waiting))
             self._waiting = []
 
     def end_round(self, number: int) -> list[ReadIndex]:
-        """A majority has replied to this round, and so to those before."""
+        """Return the reads of this round and earlier ones, now that a majority has replied."""
         done: list[ReadIndex] = []
         while self._asked and self._asked[0][0] <= number:
             _, index, tickets = self._asked.popleft()
@@ -42,6 +42,6 @@ class ReadQueue:
         return done
 
     def give_up(self) -> list[ReadIndex]:
-        """This node leads no more."""
+        """Return a rejection for every pending read."""
         tickets = [ticket for _, _, asked in self._asked for ticket in asked]
         return [ReadIndex(ticket, None) for ticket in (*tickets, *self._waiting)]

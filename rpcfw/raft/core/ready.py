@@ -1,4 +1,4 @@
-"""What a node wants done: the only way in which the core touches disk, network and application."""
+"""The input and output of a node: `Stored` is loaded from disk, and `Ready` lists the work for the driver."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rpcfw.raft.core.messages import Entry, HardState, Message, Snapshot
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What a node's disk holds when the node starts: what its earlier `Ready`s had written."""
+    """The persistent state that a node starts with, as written by its earlier `Ready` objects."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: Snapshot = field(default_factory=Snapshot)
@@ -18,7 +18,7 @@ class Stored:
 
     @classmethod
     def first(cls, *voters: str) -> Stored:
-        """For the first start of a new cluster; the same for each of its voters.
+        """Return the initial state for a voter of a new cluster. Pass the same voters on every node.
 
         A node that joins later starts with an empty `Stored()` and waits for the leader.
         """
@@ -27,9 +27,9 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """A read may be answered as soon as the application has applied entry `index`.
+    """The result of a read request. The read can be served once entry `index` is applied.
 
-    With None it may not be answered here: the node is no longer the leader. Ask the next one.
+    If `index` is None, the node is no longer the leader and the read must be retried on the new one.
     """
 
     ticket: int
@@ -38,17 +38,17 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """What to do now. Writes are done in the order of the `Ready`s; several may wait for one sync (group commit).
+    """Work for the driver. Writes must be performed in order, and several may share one sync (group commit).
 
     Attributes:
-        hard_state: to write, if it changed.
-        snapshot: replaces the whole log and the application's state.
-        entries: to write. They replace whatever the disk has from the index of the first one on.
-        messages: to send at once, each with its receiver.
-        messages_after_sync: to send when all writes of this and earlier `Ready`s are synced: they vouch for them.
-        committed: to apply, in this order. Those without data are the protocol's own.
-        reads: reads that were asked for with `Node.read`.
-        written: where the log ends with these entries, and how often it was cut; for `Node.advance`.
+        hard_state: the hard state to write, if it changed.
+        snapshot: a snapshot that replaces the whole log and the application state.
+        entries: entries to write. They replace any stored entries from the first one's index onwards.
+        messages: pairs of receiver and message to send immediately.
+        messages_after_sync: messages to send after these writes and all earlier ones are synced.
+        committed: entries to apply, in order. Entries without data are internal to the protocol.
+        reads: the results of `Node.read` requests.
+        written: the last index and the truncation count of the log, for `Node.advance`.
     """
 
     hard_state: HardState | None

@@ -1,24 +1,24 @@
-"""How a voter that may have lost its disk becomes one again: what its leader has to know, and why that is safe.
+"""Safe recovery of a voter that may have lost its disk.
 
-Raft is safe as long as no voter forgets its votes, nor the entries that it has confirmed. One that starts with an
-empty disk may have forgotten both, and cannot tell that from its first start. So it is recovering, also after a
-restart, until a leader says that it is not, and has drawn a number for this that no earlier disk of it had. Three rules
-make up for what may be gone:
+Raft is only safe if voters never forget their votes or the entries they acknowledged. A voter that starts with an empty
+disk may have forgotten both, and cannot distinguish this from its first start. It therefore picks a random recovery
+number and counts as recovering, even across restarts, until a leader ends the recovery. Three rules apply:
 
-1. What it confirms counts for no majority: not for commits, reads or leases. Otherwise the leader of an old term, which
-   it has helped to replace, could commit with it what the new leader lacks.
-2. Its vote counts for no majority either, not even for itself. Only all voters together can elect somebody in spite of
-   it: then no log is later than the winner's. Up to half of them may be recovering, as what was committed is on the
-   disks of more than that. Where nobody has a command, all may be: so a new cluster begins, when its voters are there.
-3. Its recovery ends with an entry that the leader has added after hearing of it: when it has synced the log up to
-   there, and a majority without it has done so too, or all voters have. Nobody who lacks that entry is elected any
-   more, be it by a vote from before the loss that is on its way yet: one of the others would have to vote for a log
-   older than its own. And a leader whose term is over cannot have the entry confirmed, as those who have elected the
-   next one refuse it. So every later leader has all that was committed (section 5.4.3 of the paper), and so has the
-   voter.
+- Its acknowledgements do not count towards a majority for commits, reads or leases. Otherwise an old leader that it
+  helped to replace could commit entries that the new leader does not have.
+- Its vote does not count towards a majority, even for itself. The exception is a unanimous election, which proves that
+  no log is more recent than the winner's. Up to half of the voters may be recovering in that case, because committed
+  entries are stored on more than half. If the log has no commands, all voters may be recovering. This is how a new
+  cluster starts once all of its voters are online.
+- Its recovery ends with an entry that the leader appends after learning of the recovery. The voter must sync the log up
+  to that entry, and so must either a majority that excludes it, or all voters. A node without that entry can then no
+  longer be elected, even with a delayed vote from before the disk was lost, because another voter would have to vote
+  for an older log than its own. An outdated leader cannot commit the entry, because the voters of the next leader
+  reject it. Every later leader therefore has all committed entries (section 5.4.3 of the Raft paper), and so does the
+  recovered voter.
 
-Nothing that was committed is lost while no more than half of the voters are recovering, and there is a leader again as
-soon as a majority is up that is not. Commands and changes of members wait for such a majority (see `leadership`).
+No committed entry is lost as long as at most half of the voters are recovering. A leader can be elected whenever a
+majority is online and not recovering. Commands and membership changes wait for such a majority (see `leadership`).
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Recovery:
-    """What a leader knows of the recovery of one member.
+    """The leader's record of one member's recovery.
 
     Attributes:
-        number: which one it is.
-        ends_at: the entry that the member needs.
-        heard_in: the leader's latest round of heartbeats when it heard of it.
-        is_told: the member was told that it has all it needs.
+        number: the recovery number that the member picked.
+        ends_at: the index that the member must reach.
+        heard_in: the heartbeat round in which the leader learned of the recovery.
+        is_told: whether the member was notified that its recovery is complete.
     """
 
     number: int
@@ -45,14 +45,14 @@ class Recovery:
 
 
 class Recoveries:
-    """The recoveries that one leader has heard of.
+    """The recoveries known to a leader.
 
     Args:
-        numbers: of those who have voted for it.
-        first_index: its first entry.
+        numbers: the recovery numbers of the members that voted for the leader.
+        first_index: the index of the leader's first entry.
 
     Attributes:
-        pending: who is recovering.
+        pending: the recoveries in progress, by member.
     """
 
     def __init__(self, numbers: Mapping[str, int], first_index: int) -> None:
@@ -60,33 +60,33 @@ class Recoveries:
         self._over: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
-        """Whether a reply tells of a recovery that nobody has heard of."""
+        """Return whether a reply reports a recovery that is not known yet."""
         known = self.pending.get(member) or self._over.get(member)
         return number != 0 and (known is None or known.number != number)
 
     def begin(self, member: str, number: int, ends_at: int, heard_in: int) -> None:
-        """A member is recovering."""
+        """Record that a member is recovering."""
         self._over.pop(member, None)
         self.pending[member] = Recovery(number, ends_at, heard_in)
 
     def forget_others(self, members: Container[str]) -> None:
-        """Only these are members now."""
+        """Discard the recoveries of nodes that are not in `members`."""
         for known in (self.pending, self._over):
             for gone in [member for member in known if member not in members]:
                 del known[gone]
 
     def hear(self, member: str, number: int, to_round: int = 0) -> bool:
-        """Note a reply with this number, 0 from a member that is not recovering, or not any more.
+        """Record a reply with the given recovery number, which is 0 if the member is not recovering.
 
-        Where it replies to a round that has begun since, the recovery that was heard of is an old one: of a disk that
-        was replaced as well.
+        A 0 in reply to a later heartbeat round means that the recorded recovery is outdated: it belongs to a disk that
+        was also replaced.
 
         Returns:
-            False when the reply is from before the member has lost its disk.
+            False if the reply was sent before the member lost its disk.
         """
         recovery = self.pending.get(member)
         if number:
-            if recovery is None:  # it was told that it is over, and has not heard it
+            if recovery is None:  # the member missed the notification that its recovery is complete
                 self.pending[member] = self._over.pop(member)
         elif recovery is not None:
             if not recovery.is_told and to_round <= recovery.heard_in:

@@ -1,6 +1,6 @@
-"""What every node has, whatever its role: its term and vote, its log, how much of it is committed, what is to be sent.
+"""The state that all roles share: term, vote, log, commit index and outgoing messages.
 
-The roles change it; nothing is decided here. See "state" in figure 2 of the Raft paper.
+The roles modify this state; it makes no decisions itself. See "State" in figure 2 of the Raft paper.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ class Replica:
     """The state that a node's roles share.
 
     Attributes:
-        leader: of this term, once it is known.
-        commit: the last entry that is known to be committed.
-        handed_out: the last entry that the application was given.
-        recovery: not 0 while it may have forgotten what it had promised, and then a number that no other disk had;
-            see `recovery`.
-        messages: to be sent at once.
-        messages_after_sync: to be sent when what has changed until now is on disk.
+        leader: the leader of the current term, if known.
+        commit: the index of the last entry known to be committed.
+        handed_out: the index of the last entry passed to the application.
+        recovery: a random number while the node may have lost its disk, otherwise 0. See the `recovery` module.
+        messages: messages to send immediately.
+        messages_after_sync: messages to send after all changes so far are on disk.
     """
 
     def __init__(self, node: str, options: Options, rng: random.Random, stored: Stored) -> None:
@@ -44,10 +43,10 @@ class Replica:
 
     @property
     def is_durable(self) -> bool:
-        """Whether term and vote are on disk as they are."""
-        return self._is(self._synced)
+        """Whether the current term and vote are on disk."""
+        return self._matches(self._synced)
 
-    def _is(self, state: HardState) -> bool:
+    def _matches(self, state: HardState) -> bool:
         return self.term == state.term and self.vote == state.vote and self.recovery == state.recovery
 
     def enter_term(self, term: int) -> None:
@@ -55,34 +54,34 @@ class Replica:
         self.term, self.vote, self.leader = term, None, None
 
     def send(self, to: str, message: Message, vouches_for: int = 0) -> None:
-        """Send a message, not before the hard state is on disk, and the log up to the entry that it vouches for."""
+        """Queue a message. It is held until the hard state and the log up to `vouches_for` are on disk."""
         if vouches_for <= self.log.synced and self.is_durable:
             self.messages.append((to, message))
         else:
             self.messages_after_sync.append((to, message))
 
     def commit_to(self, index: int) -> None:
-        """Learn that entries up to `index` are committed."""
+        """Advance the commit index to `index`."""
         self.commit = max(self.commit, min(index, self.log.last_index))
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Go on from a snapshot of the leader; what was there before is gone."""
+        """Replace the log with a snapshot received from the leader."""
         self.log.restore(snapshot)
         self.commit = self.handed_out = snapshot.index
         self._restored = snapshot
 
     def take_restored(self) -> Snapshot | None:
-        """The snapshot that this node goes on from, if nobody was asked to write it."""
+        """Return the restored snapshot if it has not been handed out for writing yet."""
         restored, self._restored = self._restored, None
         return restored
 
     def take_hard_state(self) -> HardState | None:
-        """The hard state, if it has changed since somebody was asked to write it."""
-        if self._is(self._written):
+        """Return the hard state if it changed since it was last handed out for writing."""
+        if self._matches(self._written):
             return None
         self._written = HardState(self.term, self.vote, self.recovery)
         return self._written
 
     def mark_synced(self, state: HardState) -> None:
-        """This hard state is on disk."""
+        """Record that this hard state is on disk."""
         self._synced = state

@@ -1,7 +1,7 @@
-"""Dependencies between transactions as a graph, and the cycles in it that Adya's definitions name.
+"""The dependency graph of transactions, and detection of the cycles that Adya defines.
 
-The graph has only numbers and kinds of edges; `list_append` knows what the transactions did. The kinds of cycles are
-those of Adya's thesis (1999, section 3.3). Components are found by Tarjan's algorithm, without recursion.
+The graph only has node numbers and edge types; `list_append` knows what the transactions did. The cycle types are from
+Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 WW = 1
-"""The second overwrote what the first wrote."""
+"""Write dependency: the second transaction overwrote a value that the first wrote."""
 WR = 2
-"""The second read what the first wrote."""
+"""Read dependency: the second transaction read a value that the first wrote."""
 RW = 4
-"""The second overwrote what the first read: the anti-dependency."""
+"""Anti-dependency: the second transaction overwrote a value that the first read."""
 RT = 8
-"""The second began after the first had returned."""
+"""Real-time dependency: the second transaction started after the first returned."""
 ORDER = WW | RT
 FLOW = WW | WR | RT
 
 
 class CycleKind(enum.StrEnum):
-    """The kinds of cycles, the worst first."""
+    """The types of cycles, from most to least severe."""
 
     G0 = "G0"
     G1C = "G1c"
@@ -33,7 +33,7 @@ class CycleKind(enum.StrEnum):
 
 @dataclass(frozen=True)
 class Cycle:
-    """Nodes that must each come before the next, and the last before the first, with the kinds of these edges."""
+    """A dependency cycle: its nodes in order, and the type of each edge."""
 
     kind: CycleKind
     nodes: tuple[int, ...]
@@ -47,36 +47,36 @@ class Graph:
         self.after: list[dict[int, int]] = [{} for _ in range(size)]
 
     def add(self, first: int, second: int, kind: int) -> None:
-        """`first` must come before `second`, another node, by this kind of dependency."""
+        """Add a dependency of the given type, which orders `first` before `second`. The nodes must differ."""
         self.after[first][second] = self.after[first].get(second, 0) | kind
 
     def cycles(self) -> Iterator[Cycle]:
-        """A short cycle of each kind for each strongly connected component; one of G2 only if there is no other."""
-        for knot in self._components(range(len(self.after)), FLOW | RW):
-            if len(knot) > 1:
-                yield from self._in_knot(knot)
+        """Yield a short cycle of each type per strongly connected component. G2 is only reported if no other is."""
+        for scc in self._components(range(len(self.after)), FLOW | RW):
+            if len(scc) > 1:
+                yield from self._cycles_in(scc)
 
-    def _in_knot(self, knot: list[int]) -> Iterator[Cycle]:
+    def _cycles_in(self, scc: list[int]) -> Iterator[Cycle]:
         found = False
         for kind, mask, needed, allowed in (
             (CycleKind.G0, ORDER, WW, 0),
             (CycleKind.G1C, FLOW, WR, ORDER),
             (CycleKind.G_SINGLE, FLOW, RW, FLOW),
         ):
-            cycle = self._shortest(kind, self._closing(knot, mask, needed, allowed), set(knot), mask)
+            cycle = self._shortest(kind, self._closing(scc, mask, needed, allowed), set(scc), mask)
             if cycle is not None:
                 found = True
                 yield cycle
         if not found:
-            edges = self._edges(knot, set(knot), RW, FLOW)
-            cycle = self._shortest(CycleKind.G2, edges, set(knot), FLOW | RW)
+            edges = self._edges(scc, set(scc), RW, FLOW)
+            cycle = self._shortest(CycleKind.G2, edges, set(scc), FLOW | RW)
             if cycle is not None:
                 yield cycle
 
     def _edges(
         self, nodes: Iterable[int], within: set[int], needed: int, unless: int
     ) -> list[tuple[int, int]]:
-        """Edges of the needed kind between nodes that have no edge of a kind in `unless`."""
+        """Return the edges of type `needed` whose nodes are not also connected by a type in `unless`."""
         return [
             (first, second)
             for first in nodes
@@ -84,16 +84,16 @@ class Graph:
             if kinds & needed and not kinds & unless and second in within
         ]
 
-    def _closing(self, knot: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
-        """The edges that have a way back from their end to their start over edges of `mask`.
+    def _closing(self, scc: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
+        """Return the edges that close a cycle through edges of the types in `mask`.
 
-        It looks for many edges at a time, one bit for each, in one pass over the components in topological order.
+        Many edges are checked at once, with one bit each, in a single pass over the components in topological order.
         """
-        within = set(knot)
-        components = self._components(knot, mask, within)
+        within = set(scc)
+        components = self._components(scc, mask, within)
         place = {node: number for number, component in enumerate(components) for node in component}
         closing: list[tuple[int, int]] = []
-        edges = self._edges(knot, within, needed, unless)
+        edges = self._edges(scc, within, needed, unless)
         for start in range(0, len(edges), _EDGES_AT_A_TIME):
             batch = edges[start : start + _EDGES_AT_A_TIME]
             reaches = [0] * len(components)
@@ -110,7 +110,7 @@ class Graph:
     def _shortest(
         self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], mask: int
     ) -> Cycle | None:
-        """The shortest cycle through one of the edges and back over `mask`. Looks at a limited number of edges."""
+        """Return the shortest cycle through one of `edges` and back over `mask`. Only some edges are tried."""
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:
             path = self._path(second, first, within, mask)
@@ -142,7 +142,7 @@ class Graph:
         return path[::-1]
 
     def _components(self, nodes: Iterable[int], mask: int, within: set[int] | None = None) -> list[list[int]]:
-        """Strongly connected components over edges of `mask`, in reverse topological order."""
+        """Return the strongly connected components over edges in `mask`, in reverse topological order."""
         number: dict[int, int] = {}
         low: dict[int, int] = {}
         open_nodes: list[int] = []

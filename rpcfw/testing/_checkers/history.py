@@ -1,6 +1,6 @@
-"""Histories: the operations of clients on a system, with results and times, one JSON line each.
+"""Records the operations of clients, with their results and times, as JSON lines.
 
-Here they are only recorded; the checkers decide whether they are consistent. After Jepsen's histories, with a call and
+The checkers decide whether a history is consistent. The format is modelled on Jepsen's histories, but has a call and
 its return on one line.
 """
 
@@ -17,31 +17,31 @@ from typing import Any, Literal, cast
 from rpcfw._core.text.text_input import TextError, json_of, lines_of
 
 Status = Literal["ok", "fail", "unknown"]
-"""ok: it took effect, with this result. fail: it did not. unknown: it may take effect at any time after its call."""
+""""ok" took effect, "fail" did not, and "unknown" may take effect at any time after the call."""
 
 FIELDS = ("client", "op", "key", "args", "result", "status", "call", "return")
-"""The members of each line, in this order."""
+"""The fields of each line, in order."""
 FORMAT = 1
-"""The format of the lines in a file. Lines without a number have format 0."""
+"""The version of the file format. Lines without a version have format 0."""
 
 
 class HistoryError(ValueError):
-    """A line is not an operation of a history; the message says which line and why."""
+    """Raised when a line of a history is invalid."""
 
 
 def _no_clock() -> float:
-    raise RuntimeError("this operation was loaded, not begun: begin it on a History to end it")
+    raise RuntimeError("cannot complete an operation that was not created by History.begin")
 
 
 @dataclass(slots=True)
 class Operation:
-    """One operation of one client. It is unknown until `ok` or `fail` is called.
+    """One operation of one client. Its status is "unknown" until you call `ok` or `fail`.
 
     Attributes:
-        key: the object of the operation, by which checkers divide a history; None for an operation on several keys.
-        result: its result if it is ok; the text of the error if it failed.
-        called: when it was called, in seconds of the history's clock.
-        returned: when the client had its answer, or gave up; None while it waits.
+        key: the key that the operation accesses, or None if it accesses several. Checkers split a history by key.
+        result: the result if the operation succeeded, or the error text if it failed.
+        called: the time of the call, in seconds on the history's clock.
+        returned: the time at which the client got a reply or stopped waiting, or None while it is still waiting.
     """
 
     client: str | int
@@ -55,30 +55,30 @@ class Operation:
     _clock: Callable[[], float] = field(default=_no_clock, repr=False, compare=False)
 
     def ok(self, result: Any = None) -> None:
-        """It took effect and returned this value, which is copied."""
+        """Record that the operation took effect and returned `result`. The result is copied."""
         self._end("ok", _copy(result))
 
     def fail(self, error: object = None) -> None:
-        """It did not take effect, and never will. Use `unknown` in doubt."""
+        """Record that the operation did not take effect and never will. If you are not sure, use `unknown`."""
         self._end("fail", None if error is None else str(error))
 
     def unknown(self) -> None:
-        """The client gave up: the operation may have taken effect, or may still do so."""
+        """Record that the client stopped waiting. The operation may have taken effect, or may do so later."""
         self._end("unknown", None)
 
     def _end(self, status: Status, result: Any) -> None:
         if self.returned is not None:
-            raise RuntimeError(f"{self} has ended before; end each operation once")
+            raise RuntimeError(f"{self} has already been completed")
         self.returned = self._clock()
         self.status = status
         self.result = result
 
     def as_line(self) -> str:
-        """The operation as a line of JSON, without its end of line."""
+        """Return the operation as one line of JSON, without a trailing newline."""
         return _encode(self._members(), self)
 
     def as_stored_line(self) -> str:
-        """The same with the format, for files."""
+        """Return the operation as one line of JSON that includes the format version."""
         return _encode({**self._members(), "format": FORMAT}, self)
 
     def _members(self) -> dict[str, Any]:
@@ -96,10 +96,10 @@ class Operation:
 
     @classmethod
     def from_line(cls, line: str) -> Operation:
-        """Read one line.
+        """Parse an operation from one line of JSON.
 
         Raises:
-            HistoryError: the line is not exactly an operation.
+            HistoryError: if the line is not a valid operation.
         """
         try:
             members = json_of(line)
@@ -115,7 +115,7 @@ class Operation:
         if not isinstance(members, dict) or set(members) != set(FIELDS):
             names = sorted(members) if isinstance(members, dict) else type(members).__name__
             raise HistoryError(
-                f"an operation has exactly the members {', '.join(FIELDS)}; this line has {names}"
+                f"an operation must have exactly the fields {', '.join(FIELDS)}; this line has {names}"
             )
         operation = cls(*(members[name] for name in FIELDS))
         _validate(operation)
@@ -133,13 +133,23 @@ class Operation:
 
 
 class History:
-    """The operations of a run, in the order of their calls.
+    """A record of client operations, in call order, for the consistency checkers.
 
-    All clients share the history's clock, and no two events have the same time: if the clock stands still, an event
-    gets the next greater float, so that the order is known.
+    All clients share one clock, and no two events have the same timestamp. If the clock has not advanced, an event gets
+    the next larger float, which preserves the order.
 
     Args:
-        clock: returns seconds, never goes back, and is the same for all hosts; by default the running loop's true time.
+        clock: a monotonic function that returns seconds and is the same for all hosts. Defaults to the global time of
+            the running loop.
+
+    Example:
+        ```python
+        history = History()
+        operation = history.begin("client-1", "write", "x", [1])
+        await store.write("x", 1)
+        operation.ok()
+        assert check_kv(history)
+        ```
     """
 
     def __init__(self, clock: Callable[[], float] | None = None) -> None:
@@ -148,7 +158,7 @@ class History:
         self._last = -math.inf
 
     def begin(self, client: str | int, op: str, key: Any = None, args: Iterable[Any] = ()) -> Operation:
-        """Begin an operation of `client`. Call its `ok`, `fail` or `unknown` at the end."""
+        """Record the start of an operation and return it. Complete it with `ok`, `fail` or `unknown`."""
         operation = Operation(
             client, op, key, [_copy(arg) for arg in args], called=self._now(), _clock=self._now
         )
@@ -160,7 +170,7 @@ class History:
         return self._last
 
     def lines(self) -> Iterator[str]:
-        """Each operation as a line of JSON; those still waiting are unknown."""
+        """Yield each operation as a line of JSON. Operations in progress have the status "unknown"."""
         return (operation.as_line() for operation in self.operations)
 
     def save(self, path: str | Path) -> None:
@@ -170,10 +180,10 @@ class History:
 
     @classmethod
     def from_lines(cls, lines: Iterable[str], clock: Callable[[], float] | None = None) -> History:
-        """A history from its JSON lines. It can be continued. Empty lines are ignored.
+        """Create a history from JSON lines, ignoring empty lines. You can add further operations to it.
 
         Raises:
-            HistoryError: a line is not an operation; the message has its number.
+            HistoryError: if a line is invalid. The message includes the line number.
         """
         history = cls(clock)
         for number, line in enumerate(lines, start=1):
@@ -192,7 +202,7 @@ class History:
         """Read a history from a file of JSON lines.
 
         Raises:
-            HistoryError: a line is not an operation, or was written by a newer rpcfw; the message has its number.
+            HistoryError: if a line is invalid or was written by a newer rpcfw. The message includes the line number.
         """
         with Path(path).open("rb") as file:
             try:
@@ -208,7 +218,7 @@ class History:
 
 
 def freeze(value: Any) -> Hashable:
-    """The value as a hashable one that is equal when the values are: lists become tuples, dicts sets of pairs."""
+    """Return a hashable equivalent of a value. Lists become tuples, and dicts become sets of pairs."""
     if isinstance(value, list | tuple):
         frozen = tuple(value)
         try:
@@ -222,7 +232,7 @@ def freeze(value: Any) -> Hashable:
 
 
 def shorten(value: Any) -> str:
-    """The value for people: of a long list only the end, which has the latest elements."""
+    """Format a value for display. Only the end of a long list is shown."""
     if isinstance(value, list | tuple):
         shown = [repr(part) for part in value]
         if len(shown) > _LONG_LIST:
@@ -245,12 +255,12 @@ def _encode(value: Any, operation: Operation) -> str:
         return json.dumps(value, allow_nan=False)
     except (TypeError, ValueError) as error:
         raise HistoryError(
-            f"{operation.op!r} of {operation.client!r} holds what JSON cannot: {error}"
+            f"{operation.op!r} of {operation.client!r} is not JSON serializable: {error}"
         ) from error
 
 
 def _copy(value: Any) -> Any:
-    """A copy of the value, since the caller may change it."""
+    """Copy a value, because the caller may modify it later."""
     if isinstance(value, list | tuple):
         return [_copy(part) for part in value]
     if isinstance(value, dict):
@@ -260,19 +270,17 @@ def _copy(value: Any) -> Any:
 
 def _validate(operation: Operation) -> None:
     if operation.status not in ("ok", "fail", "unknown"):
-        raise HistoryError(f"status is {operation.status!r}; it is one of ok, fail, unknown")
+        raise HistoryError(f"status is {operation.status!r}; expected one of ok, fail, unknown")
     if not isinstance(operation.args, list):
-        raise HistoryError(f"args is {operation.args!r}; it is a list, also of one argument or none")
+        raise HistoryError(f"args is {operation.args!r}; expected a list")
     if not _is_time(operation.called):
-        raise HistoryError(f"call is {operation.called!r}; it is a time in seconds")
+        raise HistoryError(f"call is {operation.called!r}; expected a time in seconds")
     if operation.returned is None:
         if operation.status != "unknown":
-            raise HistoryError(
-                f"return is null, but the status is {operation.status}; only unknown ones never return"
-            )
+            raise HistoryError(f"return is null, but the status is {operation.status}; expected unknown")
     elif not _is_time(operation.returned) or operation.returned < operation.called:
         raise HistoryError(
-            f"return is {operation.returned!r}; it is a time not before the call, {operation.called}"
+            f"return is {operation.returned!r}; expected a time no earlier than the call at {operation.called}"
         )
 
 

@@ -1,7 +1,7 @@
-"""Linearizability: could the operations of a history each have happened at one moment between call and return?
+"""Checks linearizability: whether each operation could have happened atomically between its call and its return.
 
-Each key is checked by itself, since linearizability is local (Herlihy and Wing, 1990), and counterexamples are reduced
-to a few operations. The search is in `ordering`, the model of a key-value store in `register`.
+Keys are checked separately, because linearizability is a local property (Herlihy and Wing, 1990). Counterexamples are
+reduced to a few operations. The search is in `ordering`, and the key-value model is in `register`.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Counterexample:
-    """Operations on one key that are not consistent with any order, whatever the other operations did.
+    """Operations on one key that have no valid order, regardless of the other operations.
 
     Attributes:
-        operations: in the order of their calls. All of them are needed for the contradiction, unless `minimal` is
-            False: then the search took too long.
-        others: number of further operations on the key, which do not matter.
-        text: a description: the operations, and how far they can be ordered.
+        operations: the conflicting operations, in call order.
+        others: the number of other operations on the key.
+        minimal: whether every operation is needed for the conflict. False if the reduction ran out of time.
+        text: a description of the operations and their longest valid order.
     """
 
     key: Hashable
@@ -47,12 +47,12 @@ class Counterexample:
 
 @dataclass(frozen=True)
 class LinearizabilityResult:
-    """The result for a history; true if every key is linearizable.
+    """The result of a linearizability check. It is truthy if every key is linearizable.
 
     Attributes:
-        checked: number of operations.
-        counterexamples: one for each key that is not linearizable.
-        undecided: keys for which the search was given up; see `MAX_CONFIGURATIONS`.
+        checked: the number of operations.
+        counterexamples: one counterexample for each key that is not linearizable.
+        undecided: the keys whose search exceeded `max_configurations`.
     """
 
     checked: int
@@ -76,23 +76,36 @@ Verdict = LinearizabilityResult
 def check_kv(
     history: Iterable[Operation], max_configurations: int = MAX_CONFIGURATIONS
 ) -> LinearizabilityResult:
-    """Check a key-value history: the operations of a `Register` (read, write, cas, delete) on independent keys."""
+    """Check that a key-value history is linearizable. Each key is an independent `Register`.
+
+    Args:
+        history: the read, write, cas and delete operations to check.
+        max_configurations: limits memory use. A key that needs more is reported as undecided.
+
+    Returns:
+        A result that is truthy if the history is linearizable. Print it to see the counterexamples.
+    """
     return check_linearizable(history, Register(), max_configurations)
 
 
 def check_linearizable(
     history: Iterable[Operation], model: Model, max_configurations: int = MAX_CONFIGURATIONS
 ) -> LinearizabilityResult:
-    """Check a history against a model, each key by itself.
+    """Check that a history is linearizable with respect to a model. Each key is checked separately.
 
-    An operation that ended at the same time as another was called counts as concurrent. Failed operations are ignored;
-    unknown ones may have happened at any time after their call, or never.
+    An operation that returns at the same time as another is called counts as concurrent with it. Failed operations are
+    ignored. Unknown operations may have happened at any time after their call, or not at all.
 
     Args:
-        max_configurations: limits the memory; a key that needs more is reported as undecided.
+        history: the operations to check.
+        model: the sequential behaviour of one key.
+        max_configurations: limits memory use. A key that needs more is reported as undecided.
+
+    Returns:
+        A result that is truthy if the history is linearizable. Print it to see the counterexamples.
 
     Raises:
-        ValueError: the model does not have an operation.
+        ValueError: if the model does not support an operation.
     """
     parts: dict[Hashable, list[Operation]] = {}
     checked = 0
@@ -118,7 +131,7 @@ _MAX_SHOWN = 30
 
 
 def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int) -> Counterexample:
-    """Cut the history after the first return that has no order, then free each operation that is not needed."""
+    """Build a counterexample: find the shortest invalid prefix, then drop the operations that are not needed."""
     budget = [max_steps]
 
     def wrong(known: list[Operation], free: list[Operation]) -> bool:
@@ -152,15 +165,13 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
             break
         chunk //= 2
     needed = sorted([*needed, culprit], key=lambda operation: operation.called)
-    return Counterexample(key, tuple(needed), len(free), budget[0] > 0, _tell(key, needed, free, model))
+    return Counterexample(key, tuple(needed), len(free), budget[0] > 0, _describe(key, needed, free, model))
 
 
 def _prefix(
     part: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
-    """The history at the time of the `count`-th return: the known operations in order of return, and the unknown
-    ones.
-    """
+    """Return the completed operations (in return order) and the unknown ones, as of the `count`-th return."""
     end = return_time(by_return[count - 1])
     known = by_return[:count]
     returned = set(map(id, known))
@@ -169,7 +180,7 @@ def _prefix(
     ]
 
 
-def _tell(key: Hashable, needed: list[Operation], free: list[Operation], model: Model) -> str:
+def _describe(key: Hashable, needed: list[Operation], free: list[Operation], model: Model) -> str:
     lines = [f"key {shorten(key)}: no order explains these {len(needed)} operations:"]
     if free:
         lines[0] = lines[0][:-1] + f", whenever the other {len(free)} took effect, if at all:"
@@ -182,10 +193,10 @@ def _tell(key: Hashable, needed: list[Operation], free: list[Operation], model: 
     ordered = set(map(id, search.longest))
     left = [operation for operation in needed if id(operation) not in ordered]
     if search.longest:
-        lines.append("the longest order that can be:")
+        lines.append("the longest valid order:")
         lines += [f"  {operation}" for operation in search.longest[-_MAX_SHOWN:]]
-        lines.append(f"leaves the state {search.longest_state}, in which there is no place for:")
+        lines.append(f"leaves the state {search.longest_state}, which is inconsistent with:")
     else:
-        lines.append(f"in the first state, {search.longest_state}, there is no place for:")
+        lines.append(f"the initial state {search.longest_state} is inconsistent with:")
     lines += [f"  {operation}" for operation in left[:_MAX_SHOWN]]
     return "\n".join(lines)

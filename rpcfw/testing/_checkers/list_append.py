@@ -19,7 +19,7 @@ from rpcfw.testing._checkers.transactions import Key, Step, describe, read_steps
 
 
 class Kind(enum.StrEnum):
-    """What is wrong."""
+    """The type of an anomaly."""
 
     G0 = "G0"
     G1A = "G1a"
@@ -36,16 +36,16 @@ class Kind(enum.StrEnum):
 
 _MEANING = {
     Kind.G0: "dirty write: transactions overwrote each other in a cycle",
-    Kind.G1A: "aborted read: what a failed transaction appended was read",
-    Kind.G1B: "intermediate read: a part of what a transaction appended to one key was read",
+    Kind.G1A: "aborted read: an append of a failed transaction was read",
+    Kind.G1B: "intermediate read: only some of a transaction's appends to one key were read",
     Kind.G1C: "circular information flow: each transaction saw or overwrote the one before, in a cycle",
     Kind.G_SINGLE: "read skew: a transaction read a state from before another one that it must come after",
-    Kind.G2: "write skew: transactions each read what another then overwrote",
-    Kind.LOST_UPDATE: "transactions read the same version of a key and appended to it, each as if alone",
+    Kind.G2: "write skew: each transaction read a value that another then overwrote",
+    Kind.LOST_UPDATE: "transactions read the same version of a key and appended to it without seeing each other",
     Kind.INTERNAL: "a transaction disagrees with itself",
     Kind.DUPLICATE: "an element is in a list twice: one append took effect more than once",
-    Kind.UNWRITTEN: "an element was read that nobody appended",
-    Kind.INCOMPATIBLE: "two reads of one key, neither of which is the beginning of the other",
+    Kind.UNWRITTEN: "an element was read but never appended",
+    Kind.INCOMPATIBLE: "two reads of one key, neither of which is a prefix of the other",
 }
 
 
@@ -65,7 +65,7 @@ class Anomaly:
 
 @dataclass(frozen=True)
 class Report:
-    """The result for a history of `checked` operations; true if there is no anomaly."""
+    """The result of a serializability check of `checked` operations. It is truthy if there are no anomalies."""
 
     checked: int
     anomalies: tuple[Anomaly, ...]
@@ -88,25 +88,29 @@ class Report:
 
 
 def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> Report:
-    """Find anomalies that prove that a history is not serializable. Without an anomaly it is.
+    """Check that a history of list-append transactions is serializable.
 
-    An operation `txn` has the args [["append", key, element], ["r", key, null], ...], and as its result the same with
-    each null replaced by the list read (null is the empty one). Operations `append` [element] and `read` [], on the
-    operation's own key, are transactions of one step. Unknown transactions count if another one has read from them.
+    A `txn` operation has the arguments `[["append", key, element], ["r", key, None], ...]`. Its result is the same
+    list, with each None replaced by the list that was read (None means empty). The operations `append [element]` and
+    `read []` are single-step transactions on the operation's own key. A transaction with an unknown outcome counts as
+    committed if another one read its writes.
 
     Args:
-        strict: check strict serializability: the order must also agree with the clients' clocks.
+        history: the operations to check.
+        strict: check strict serializability, where the order must also be consistent with real time.
+
+    Returns:
+        A report that is truthy if the history is serializable. Print it to see the anomalies.
 
     Raises:
-        ValueError: an operation is of another kind, or two appends to a key have the same element, so that reads cannot
-            tell them apart.
+        ValueError: if an operation is not supported, or the same element is appended to a key twice.
     """
     return _Check(list(history), strict).report()
 
 
 @dataclass(slots=True)
 class _Read:
-    """What a transaction has read of a key: the version before it, and the whole list with its own appends."""
+    """A transaction's read of a key: the version it started from, and the whole list including its own appends."""
 
     reader: int
     version: tuple[Hashable, ...]
@@ -115,7 +119,7 @@ class _Read:
 
 @dataclass(slots=True)
 class _KeyRecord:
-    """All that is known of one key."""
+    """The reads, writers and version order of one key."""
 
     reads: list[_Read] = field(default_factory=list)
     writer: dict[Hashable, int] = field(default_factory=dict)
@@ -124,7 +128,7 @@ class _KeyRecord:
 
 
 class _Check:
-    """One check of one history; transactions are numbered by their place in it."""
+    """The state of one check. Transactions are identified by their position in the history."""
 
     def __init__(self, operations: list[Operation], strict: bool) -> None:
         self.operations = operations
@@ -144,7 +148,7 @@ class _Check:
             self._depend_on_time()
 
     def report(self) -> Report:
-        """All anomalies, cycles last."""
+        """Return all anomalies, with cycles last."""
         for cycle in self.graph.cycles():
             names = [f"T{number}" for number in range(1, len(cycle.nodes) + 1)]
             lines: list[str] = []
@@ -169,7 +173,7 @@ class _Check:
                 if other != number or value in own[key]:
                     raise ValueError(
                         f"{value!r} is appended to {key!r} by {self.operations[other]} and by "
-                        f"{self.operations[number]}; give each append an element of its own"
+                        f"{self.operations[number]}; each append must use a unique element"
                     )
                 own[key] += (value,)
                 record.appends[number].append(value)
@@ -178,7 +182,9 @@ class _Check:
             version = value[: len(value) - len(mine)]
             if value[len(version) :] != mine or len(version) + len(mine) != len(value):
                 self._found(
-                    Kind.INTERNAL, [number], f"T1 appended {shorten(mine)} to {key}, then read it without"
+                    Kind.INTERNAL,
+                    [number],
+                    f"T1 appended {shorten(mine)} to {key}, then read the key without it",
                 )
             elif seen.setdefault(key, version) != version:
                 self._found(
@@ -190,7 +196,7 @@ class _Check:
                 record.reads.append(_Read(number, version, value))
 
     def _commit_seen(self, record: _KeyRecord) -> None:
-        """Count unknown transactions that others have read from."""
+        """Mark unknown transactions as committed if another transaction read their writes."""
         pending = {e: n for e, n in record.writer.items() if self.operations[n].status == "unknown"}
         if pending:
             for read in record.reads:
@@ -198,7 +204,7 @@ class _Check:
                     self.committed[pending.pop(element)] = True
 
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
-        """Find the order of the key's versions, which is that of the longest read; False if an element occurs twice."""
+        """Derive the version order of a key from its longest read. Returns False if an element occurs twice."""
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
         for read in record.reads:
@@ -299,7 +305,7 @@ class _Check:
             self._found(Kind.G1B, [writer, read.reader], text)
 
     def _depend_on_time(self) -> None:
-        """Order each transaction after those that returned before its call. Edges from the latest are enough."""
+        """Order each transaction after those that returned before its call. Transitive edges are omitted."""
         events: list[tuple[float, int, int]] = []
         for number, operation in enumerate(self.operations):
             if self.committed[number]:
@@ -335,11 +341,11 @@ class _Check:
 
 _MAX_SHOWN = 20
 _UNREAD_LINKED = 64
-"""The number of appends without a read that get an edge from each read that does not show them."""
+"""The maximum number of unread appends that get an anti-dependency edge from each read."""
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """For each length of a version, the index of the next appended element, or the end."""
+    """Return, for each version length, the index of the next appended element or the end of the list."""
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):
         following[at] = at if record.order[at] in record.writer else following[at + 1]

@@ -13,37 +13,37 @@ from typing import NamedTuple, Protocol
 from rpcfw.testing._checkers.history import Operation, freeze
 
 MAX_CONFIGURATIONS = 1_000_000
-"""The most configurations that are stored for one key, some 300 MB. Then it is undecided."""
+"""The maximum number of configurations stored for one key (about 300 MB) before it is reported as undecided."""
 
 
 class Model(Protocol):
-    """The sequential behaviour of an object. It must be deterministic and without state."""
+    """The sequential behaviour of an object, for `check_linearizable`. A model must be deterministic and stateless."""
 
     def initial(self) -> Hashable:
-        """The state before any operation."""
+        """Return the state before any operation."""
         ...
 
     def step(self, state: Hashable, operation: Operation) -> Hashable | None:
-        """The state after the operation, or None if its result is not possible. A state is never None.
+        """Return the state after the operation, or None if the operation's result is impossible in this state.
 
-        Ignore the result unless the status is ok.
+        A state must never be None. Ignore the operation's result unless its status is "ok".
         """
         ...
 
     def only_reads(self, operation: Operation) -> bool:
-        """Whether the operation never changes the state, given its result. False is always correct, True is faster.
+        """Return whether the operation leaves every state unchanged, given its result.
 
-        Called once for every operation before any `step`, so raise ValueError here for operations that the model does
-        not have.
+        False is always correct; True speeds up the search. This is called for every operation before any `step`, so
+        raise `ValueError` here for unsupported operations.
         """
         ...
 
 
 class _Configuration(NamedTuple):
-    """The operations that are ordered so far: all known ones below `base`, those in `window` above it, and the unknown
-    ones in `taken`.
+    """A search state: the operations that have been ordered so far, and the resulting model state.
 
-    If the last of them is an unknown one, `last` is true and `before` is the state before it.
+    It includes all known operations below `base`, the later ones in the bit mask `window`, and the unknown ones in the
+    bit mask `taken`. If the last one is unknown, `last` is true and `before` is the state before it.
     """
 
     base: int
@@ -80,7 +80,7 @@ class Search:
         self.max_configurations = max_configurations
         self.steps_left = max_steps
         self.longest: list[Operation] = []
-        """The longest order that was found, if it was asked for."""
+        """The longest order found, if `keep_longest` was set."""
         self.longest_state = model.initial()
         self._called = [operation.called for operation in self.known]
         self._returned = [return_time(operation) for operation in self.known]
@@ -88,7 +88,7 @@ class Search:
         self._twin = _twins(self.unknown)
 
     def run(self, keep_longest: bool = False) -> bool | None:
-        """Whether there is an order; None if the search was given up."""
+        """Return whether a valid order exists, or None if the search exceeded its limits."""
         start = _Configuration(0, 0, 0, self.model.initial(), False, None)
         seen: dict[_Configuration, list[int]] = {}
         remembered = 0
@@ -121,7 +121,7 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """The known operations that may come next, and the time before which an unknown one must have been called."""
+        """Return the known operations that can come next, and the latest call time allowed for an unknown one."""
         found: list[int] = []
         first_return = math.inf
         index = base
@@ -173,19 +173,19 @@ class Search:
 
 def _take(base: int, window: int, index: int) -> tuple[int, int]:
     window |= 1 << (index - base)
-    ordered = (~window & (window + 1)).bit_length() - 1  # the ones at its low end
+    ordered = (~window & (window + 1)).bit_length() - 1  # count the trailing one bits
     return base + ordered, window >> ordered
 
 
 def return_time(operation: Operation) -> float:
-    """When an ok operation returned."""
+    """Return the time at which a successful operation returned."""
     if operation.returned is None:
-        raise ValueError(f"{operation} is ok but has no time of return; an operation without one is unknown")
+        raise ValueError(f"{operation} has the status ok but no return time")
     return operation.returned
 
 
 def _twins(operations: list[Operation]) -> list[int]:
-    """For each operation the previous identical one, or -1. Of identical ones the earliest is always tried first."""
+    """Return the index of each operation's previous identical one, or -1. Identical ones are tried in order."""
     last: dict[Hashable, int] = {}
     twins: list[int] = []
     for index, operation in enumerate(operations):

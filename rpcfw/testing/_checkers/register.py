@@ -23,11 +23,14 @@ class Held(NamedTuple):
 
 
 class Register:
-    """The model of one key. Values are compared as Python compares them.
+    """The model of one key in a key-value store. Values are compared with `==`.
 
-    read []: its result is the value, or None. write [value]: its result is ignored. cas [old, new]: its result is True
-    if the value was old and is now new, or False if it was another one. delete []: a result of True or False says
-    whether there was a value; other results are ignored.
+    It supports four operations:
+
+    - `read []`: the result is the value, or None.
+    - `write [value]`: the result is ignored.
+    - `cas [old, new]`: the result is True if the value was `old` and is now `new`, and False otherwise.
+    - `delete []`: a result of True or False indicates whether there was a value. Other results are ignored.
 
     Args:
         value: the initial value.
@@ -37,14 +40,14 @@ class Register:
         self._initial = Held(freeze(value))
 
     def initial(self) -> Hashable:
-        """The initial value."""
+        """Return the initial state."""
         return self._initial
 
     def step(self, state: Hashable, operation: Operation) -> Hashable | None:
-        """The value after the operation; None if the result is not possible.
+        """Return the state after the operation, or None if its result is impossible.
 
         Raises:
-            ValueError: the result of an ok cas is neither True nor False.
+            ValueError: if the result of a successful cas is not a bool.
         """
         held = cast("Held", state)
         op, args = operation.op, operation.args
@@ -55,7 +58,7 @@ class Register:
             return Held(freeze(args[0]))
         if op == "cas":
             if known and not isinstance(operation.result, bool):
-                raise ValueError(f"{operation}: an ok cas has the result true or false; record which it was")
+                raise ValueError(f"{operation}: the result of a successful cas must be True or False")
             matches = held.value == freeze(args[0])
             if known and operation.result != matches:
                 return None
@@ -65,18 +68,18 @@ class Register:
         return Held(None)
 
     def only_reads(self, operation: Operation) -> bool:
-        """True for reads, and for operations whose result says that they changed nothing.
+        """Return True for reads, and for operations whose result shows that they changed nothing.
 
         Raises:
-            ValueError: not an operation of a register, or not with these arguments.
+            ValueError: if the operation or its arguments are not supported.
         """
         if _ARGUMENTS.get(operation.op) != len(operation.args):
-            raise _unfit(operation)
+            raise _unsupported(operation)
         if operation.op in ("cas", "delete"):
             return operation.status == "ok" and operation.result is False
         return operation.op == "read"
 
 
-def _unfit(operation: Operation) -> ValueError:
+def _unsupported(operation: Operation) -> ValueError:
     forms = "read [], write [value], cas [old, new], delete []"
-    return ValueError(f"{operation} is no operation of a register; those are {forms}")
+    return ValueError(f"{operation} is not a register operation; expected one of {forms}")

@@ -1,7 +1,4 @@
-"""Transactions of list appends and reads: how they are written in a history, and how they are shown.
-
-`list_append` checks them.
-"""
+"""Parses and formats the list-append transactions of a history. `list_append` checks them."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ Step = tuple[str, Key, Any]
 
 
 def read_steps(operation: Operation) -> list[Step]:
-    """The known steps: all of an ok transaction, only the appends of others."""
+    """Return all steps of a successful transaction, or only the appends of any other."""
     if operation.op == "append" and len(operation.args) == 1:
         return [("append", freeze(operation.key), freeze(operation.args[0]))]
     if operation.op == "read" and not operation.args:
@@ -32,7 +29,7 @@ def read_steps(operation: Operation) -> list[Step]:
         return [step for step in asked if step[0] == "append"]
     if not isinstance(operation.result, list) or len(operation.result) != len(asked):
         raise ValueError(
-            f"{operation}: the result of an ok txn is its {len(asked)} steps with what was read filled in"
+            f"{operation}: the result of a successful txn must be its {len(asked)} steps with the reads filled in"
         )
     told = [_step(operation, part) for part in operation.result]
     for one, other in zip(asked, told, strict=True):
@@ -53,7 +50,7 @@ def _step(operation: Operation, part: Any) -> Step:
 def _list_read(operation: Operation, value: Any) -> tuple[Hashable, ...]:
     frozen = freeze(() if value is None else value)
     if not isinstance(frozen, tuple):
-        raise ValueError(f"{operation}: read {value!r}, which is no list")
+        raise ValueError(f"{operation}: read {value!r}, which is not a list")
     return cast("tuple[Hashable, ...]", frozen)
 
 
@@ -62,7 +59,7 @@ def _is_ok(operation: Operation) -> bool:
 
 
 def describe(operation: Operation) -> str:
-    """A transaction on one line: client, steps and times."""
+    """Format a transaction on one line, with its client, steps and times."""
     words = [
         f"read {key} -> {shorten(value)}" if name == "r" else f"append {value!r} to {key}"
         for name, key, value in read_steps(operation)

@@ -1,7 +1,4 @@
-"""The properties of a simulated disk: latencies, failures and capacity.
-
-Only values; `Disk` and `SimStorage` apply them.
-"""
+"""The latencies, failure rates and capacity of a simulated disk. `Disk` and `SimStorage` apply them."""
 
 from __future__ import annotations
 
@@ -18,12 +15,12 @@ DiskCall: TypeAlias = Literal[
 
 
 class DiskOperation(NamedTuple):
-    """An operation on a disk, which its hook gets just before it takes effect.
+    """A disk operation, passed to `Disk.hook` just before it takes effect.
 
     Attributes:
-        call: the kind of operation.
-        name: of the file; "" for those of the directory.
-        size: number of bytes that are written.
+        call: the type of operation.
+        name: the file name, or an empty string for directory operations.
+        size: the number of bytes written.
     """
 
     call: DiskCall
@@ -40,19 +37,22 @@ _SYNC, _STALL = Latency(0.002, sigma=0.5), Latency(0.5, sigma=0.5)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiskConditions:
-    """The properties of one disk. Times apply to `SimStorage`; the calls of `Disk` and `SimFile` take no time.
+    """The latencies, failure rates and capacity of a simulated disk.
+
+    Latencies only apply to `SimStorage`. Direct calls to `Disk` and `SimFile` take no time.
 
     Attributes:
-        read_s: of a read: a number, or a distribution such as `Latency(0.001)`.
-        write_s: of a write into the page cache, a rename or a removal.
-        sync_s: of a sync.
-        stall: the probability that an operation takes `stall_s` longer.
-        stall_s: such a delay, as of a disk that is busy or about to fail.
-        failure: the probability that an operation fails with EIO. A failed sync loses the data.
-        capacity_bytes: of all files; a write beyond it fails with ENOSPC, after the part that fits. None for no limit.
+        read_s: the latency of a read, as a number or a distribution such as `Latency(0.001)`.
+        write_s: the latency of a write to the page cache, a rename or a removal.
+        sync_s: the latency of a sync.
+        stall: the probability that an operation stalls, as on a busy or failing disk.
+        stall_s: the additional latency of a stalled operation.
+        failure: the probability that an operation fails with EIO. A failed sync loses data.
+        capacity_bytes: the maximum total size of all files, or None for no limit. A write that exceeds it stores the
+            part that fits and then fails with ENOSPC.
 
     Raises:
-        ValueError: a value is out of its range.
+        ValueError: if a value is out of range.
     """
 
     read_s: Delay | float = _READ
@@ -72,7 +72,7 @@ class DiskConditions:
             )
 
     def draw(self, step: Literal["read", "write", "sync"], rng: random.Random) -> float:
-        """The time that an operation takes, in seconds."""
+        """Return a random latency for an operation, in seconds."""
         taken_s = draw({"read": self.read_s, "write": self.write_s, "sync": self.sync_s}[step], rng)
         if self.stall and rng.random() < self.stall:
             taken_s += draw(self.stall_s, rng)

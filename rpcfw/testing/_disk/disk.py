@@ -1,7 +1,7 @@
-"""Disk: a simulated disk with a page cache, where a crash may lose all that was not synced.
+"""A simulated disk with a page cache, where a crash can lose any unsynced data.
 
-It has no loop and no clock, and uses no real files. What may be lost follows Pillai et al., "All File Systems
-Are Not Created Equal" (OSDI 2014), for a file system that journals its directory in order and orders nothing else.
+It uses no event loop, clock or real files. The crash model follows Pillai et al., "All File Systems Are Not Created
+Equal" (OSDI 2014), for a file system that journals directory changes in order and guarantees no other ordering.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ class _NameChange(NamedTuple):
 
 
 class SharedFile(Protocol):
-    """What all connections to an open file share."""
+    """State that is shared by all connections to an open file."""
 
     def power_lost(self) -> None:
-        """The disk has lost its power, and the objects of the host are about to be discarded."""
+        """Handle a power loss, before the host's objects are discarded."""
         ...
 
     def close(self) -> None:
@@ -45,48 +45,60 @@ class SharedFile(Protocol):
 
 
 class Disk:
-    """One host's disk, with a single directory. Names are any text; a slash has no meaning.
+    """The simulated disk of one host. It has a single directory, and slashes in file names have no special meaning.
 
-    As in a POSIX file system, readers see written data at once, but it is only on the disk after `SimFile.fsync`. New,
-    renamed and removed names are on the disk after `fsync_dir`. Until then, a crash may lose or keep both.
+    As on a POSIX file system, written data is visible immediately but only durable after `SimFile.fsync`. Creating,
+    renaming or removing a file is durable after `fsync_dir`. A crash may keep or lose changes that are not durable.
+
+    Example:
+        ```python
+        disk = Disk(random.Random(0))
+        with disk.open("log") as file:
+            file.write(b"saved")
+            file.fsync()
+            disk.fsync_dir()
+            file.write(b"may be lost")
+        disk.crash()
+        ```
     """
 
     def __init__(self, rng: random.Random, *, fsync_lies: float = 0.0, bit_rot: float = 0.0) -> None:
-        """Use `rng` to decide what a crash loses.
+        """Create an empty disk.
 
-        `fsync_lies` is the probability that a sync does nothing, as with drives that acknowledge from a cache without a
-        battery. `bit_rot` is the probability for each sector that one of its bits is wrong after a crash. Both may be
-        changed later.
+        Args:
+            rng: the random generator that decides which changes a crash loses.
+            fsync_lies: the probability that a sync does nothing, as on a drive with a volatile write cache. You can
+                change the attribute of the same name later.
+            bit_rot: the probability, per sector, that a crash flips one bit. You can change the attribute of the same
+                name later.
         """
         self.fsync_lies = fsync_lies
         self.bit_rot = bit_rot
         self.powered = True
-        """While False every operation raises OSError."""
+        """While this is False, every operation raises `OSError`."""
         self.conditions = DiskConditions()
-        """Its latencies, failures and capacity. May be replaced at any time."""
+        """The disk's latencies, failure rates and capacity. You can replace them at any time."""
         self.hook: Hook | None = None
-        """Called before each operation takes effect. It may raise OSError to let the operation fail."""
+        """Called before each operation takes effect. Raise `OSError` from it to make the operation fail."""
         self.life = 0
-        """Number of crashes. A file that was opened before the last one cannot be used any more."""
+        """The number of crashes. Files opened before the last crash can no longer be used."""
         self.shared: dict[str, SharedFile] = {}
-        """What connections to a file share beside its content, such as locks. A crash ends it."""
-        self._past: list[
-            weakref.ref[SharedFile]
-        ] = []  # the same from before earlier crashes, as long as it is referenced
+        """State that connections to a file share, such as locks. A crash clears it."""
+        self._past: list[weakref.ref[SharedFile]] = []  # shared state from before earlier crashes
         self._rng = rng
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
         self._unsynced: list[_NameChange] = []
 
     def mounted(self, usable: Callable[[], bool]) -> Disk:
-        """The same disk, for code that may use it only as long as `usable` returns True."""
+        """Return a view of this disk that only works while `usable` returns True."""
         return _Mounted(self, usable)
 
     def open(self, name: str, *, create: bool = True) -> SimFile:
-        """Open a file for reading and writing, at its start. By default a missing one is created."""
+        """Open a file for reading and writing at position 0. A missing file is created unless `create` is false."""
         self.check_power(name)
         if not name:
-            raise ValueError("a file's name is empty")
+            raise ValueError("the file name must not be empty")
         inode = self._names.get(name)
         if inode is None:
             if not create:
@@ -97,12 +109,12 @@ class Disk:
         return SimFile(self, name, inode)
 
     def exists(self, name: str) -> bool:
-        """Whether there is such a file."""
+        """Return whether the file exists."""
         self.check_power(name)
         return name in self._names
 
     def listdir(self) -> list[str]:
-        """Every file's name, sorted."""
+        """Return the sorted names of all files."""
         self.check_power("the directory")
         self.begin("listdir")
         return sorted(self._names)
@@ -115,25 +127,31 @@ class Disk:
             self._change(_NameChange(old, new, inode))
 
     def remove(self, name: str) -> None:
-        """Remove a file. Code that has it open can still use it."""
+        """Remove a file. Open handles to it remain usable."""
         inode = self._find(name)
         self.begin("remove", name)
         self._change(_NameChange(name, None, inode))
 
     def fsync_dir(self) -> None:
-        """Write all changes of names to the disk (fsync of the directory)."""
+        """Make all file creations, renames and removals durable, like fsync on a directory."""
         self.check_power("the directory")
         self.begin("fsync_dir")
         if not self.lies():
             self._write_back(len(self._unsynced))
 
     def crash(self, *, torn: bool = True, holes: bool = True, bit_rot: float | None = None) -> list[str]:
-        """Lose power: decide at random which unsynced changes are kept, and invalidate all open files.
+        """Simulate a power loss: randomly discard unsynced changes and invalidate all open files.
 
-        The directory keeps the first ones of its unsynced changes, and so does each file. With `torn`, the last write
-        that is kept may be incomplete; with `holes`, earlier ones may be missing, since pages are written in any order.
-        `bit_rot` replaces the disk's own value this time. Returns what was lost, a line for each file. The disk can be
-        used again at once, unless `powered` is set to False.
+        The directory and each file keep a random prefix of their unsynced changes. The disk is usable again
+        immediately, unless you set `powered` to False.
+
+        Args:
+            torn: whether the last surviving write may be incomplete.
+            holes: whether earlier writes may be missing, since pages can be written in any order.
+            bit_rot: overrides the disk's `bit_rot` for this crash.
+
+        Returns:
+            A description of the losses, with one line per file.
         """
         lost: list[str] = []
         kept = self._rng.randint(0, len(self._unsynced))
@@ -161,9 +179,7 @@ class Disk:
         return lost
 
     def close(self) -> None:
-        """Close all files at the end of the simulation, since extensions in C may hold them in ways that the garbage
-        collector cannot see.
-        """
+        """Close all shared files when the simulation ends. C extensions may hide them from the garbage collector."""
         for shared in [*self.shared.values(), *(past() for past in self._past)]:
             if shared is not None:
                 shared.close()
@@ -171,40 +187,38 @@ class Disk:
         self._past.clear()
 
     def has_power(self) -> bool:
-        """Whether it can be used."""
+        """Return whether the disk can be used."""
         return self.powered
 
     def check_power(self, name: str) -> None:
         """Raise OSError (EIO) if there is no power."""
         if not self.powered:
-            raise OSError(errno.EIO, "the host of this disk has crashed and is not up again", name)
+            raise OSError(errno.EIO, "the host of this disk has crashed and is still down", name)
 
     def lies(self) -> bool:
-        """Whether the present sync is to do nothing."""
+        """Decide at random whether the current sync is silently skipped."""
         return self.fsync_lies > 0 and self._rng.random() < self.fsync_lies
 
     def begin(self, call: DiskCall, name: str = "", size: int = 0) -> None:
-        """Call the hook for an operation, and let it fail with the probability in the conditions."""
+        """Call the hook for an operation, then fail it at random according to `conditions`."""
         if self.hook is not None:
             self.hook(DiskOperation(call, name, size))
         if self.conditions.failure and self._rng.random() < self.conditions.failure:
-            raise OSError(
-                errno.EIO, f"{os.strerror(errno.EIO)}, as the simulated disk has it for {call}", name
-            )
+            raise OSError(errno.EIO, f"{os.strerror(errno.EIO)} (simulated {call} failure)", name)
 
     def room(self, growth: int) -> int:
-        """Number of further bytes that fit, up to `growth`."""
+        """Return how many more bytes fit on the disk, up to `growth`."""
         capacity = self.conditions.capacity_bytes
         if capacity is None or growth <= 0:
             return growth
         return min(growth, max(0, capacity - sum(len(inode.cached) for inode in self._names.values())))
 
     def draw_s(self, step: Literal["read", "write", "sync"]) -> float:
-        """The time that an operation takes, for `SimStorage`."""
+        """Return a random latency for an operation, in seconds. Used by `SimStorage`."""
         return self.conditions.draw(step, self._rng)
 
     def give_up(self, inode: Inode) -> None:
-        """A sync has failed: see `Inode.give_up`."""
+        """Discard some of a file's unsynced changes after a failed sync."""
         inode.give_up(self._rng)
 
     def _find(self, name: str) -> Inode:
@@ -236,18 +250,20 @@ class _Mounted(Disk):
         self._usable = usable
 
     def has_power(self) -> bool:
-        """Whether it can be used, and the host has not crashed since."""
+        """Return whether the disk has power and the host has not crashed since it was mounted."""
         return self.powered and self._usable()
 
     def check_power(self, name: str) -> None:
-        """Raise OSError (EIO) also if the host has crashed since."""
+        """Raise `OSError` (EIO) if there is no power or the host has crashed since the disk was mounted."""
         if not self.has_power():
             super().check_power(name)
-            raise OSError(errno.EIO, "the host of this disk has crashed or stopped since it was given", name)
+            raise OSError(
+                errno.EIO, "the host of this disk has crashed or stopped since the disk was obtained", name
+            )
 
 
 class SimFile:
-    """An open file of a `Disk`, with its own position. Its methods take no time."""
+    """An open file on a simulated `Disk`, with its own position. Its methods take no simulated time."""
 
     def __init__(self, disk: Disk, name: str, inode: Inode) -> None:
         self.name = name
@@ -258,7 +274,7 @@ class SimFile:
         self._position = 0
 
     def write(self, data: bytes | bytearray | memoryview) -> int:
-        """Write at the position, and advance it. Returns the number of bytes."""
+        """Write at the current position, advance it, and return the number of bytes written."""
         written = self.pwrite(data, self._position)
         self._position += written
         return written
@@ -284,7 +300,7 @@ class SimFile:
         return len(copy)
 
     def read(self, size: int = -1) -> bytes:
-        """Read `size` bytes from the position, or all if it is negative, and advance it."""
+        """Read up to `size` bytes and advance the position. A negative size reads to the end of the file."""
         length = len(self._usable().cached)
         data = self.pread(max(0, length - self._position) if size < 0 else size, self._position)
         self._position += len(data)
@@ -297,12 +313,12 @@ class SimFile:
         return bytes(cached[_checked(offset, "offset") : offset + _checked(size, "size")])
 
     def seek(self, offset: int) -> None:
-        """Move the position, counted from the file's start."""
+        """Set the position, relative to the start of the file."""
         self._usable()
         self._position = _checked(offset, "offset")
 
     def tell(self) -> int:
-        """The position."""
+        """Return the current position."""
         self._usable()
         return self._position
 
@@ -312,13 +328,13 @@ class SimFile:
         return len(self._usable().cached)
 
     def truncate(self, size: int | None = None) -> None:
-        """Cut or extend the file to `size` bytes, by default to the position, which does not change."""
+        """Resize the file to `size` bytes, or to the current position by default. The position does not change."""
         inode = self._usable()
         self._disk.begin("truncate", self.name)
         inode.change(Truncate(self._position if size is None else _checked(size, "size")))
 
     def fsync(self) -> None:
-        """Write all changes of this file to the disk. For its name call `fsync_dir`."""
+        """Make the file's contents durable. To make its name durable, call `Disk.fsync_dir`."""
         inode = self._usable()
         try:
             self._disk.begin("fsync", self.name)
@@ -329,7 +345,7 @@ class SimFile:
             inode.write_back(len(inode.unsynced))
 
     def close(self) -> None:
-        """Close the file, without a sync."""
+        """Close the file without syncing it."""
         self.closed = True
 
     def __enter__(self) -> SimFile:

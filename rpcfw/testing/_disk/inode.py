@@ -1,4 +1,4 @@
-"""The content of a simulated file: as programs see it, as it is on the disk, and the changes in between.
+"""The contents of a simulated file: the cached data, the durable data, and the unsynced changes.
 
 Names and open files are in `disk`.
 """
@@ -11,17 +11,17 @@ from typing import NamedTuple, TypeAlias
 SECTOR_BYTES = 512
 """The unit in which a drive writes. Half of all torn writes end at such a boundary, the others anywhere."""
 WRITEBACK_CHANGES = 4_096
-"""When there are more unsynced changes, the oldest ones are written to the disk, as by a kernel's writeback."""
+"""Above this many unsynced changes, the oldest ones become durable, as with a kernel's writeback."""
 
 
 class Write(NamedTuple):
-    """Bytes put at an offset."""
+    """A write of bytes at an offset."""
 
     offset: int
     data: bytes
 
     def apply(self, content: bytearray) -> None:
-        """Apply it; a gap before it is filled with zeros."""
+        """Apply the write, filling any gap before it with zeros."""
         offset, data, size = self.offset, self.data, len(content)
         if offset > size:
             content.extend(bytes(offset - size))
@@ -32,12 +32,12 @@ class Write(NamedTuple):
 
 
 class Truncate(NamedTuple):
-    """A new size."""
+    """A change of the file size."""
 
     size: int
 
     def apply(self, content: bytearray) -> None:
-        """Apply it; what is added is filled with zeros."""
+        """Apply the new size, filling any added space with zeros."""
         content.extend(bytes(max(0, self.size - len(content))))
         del content[self.size :]
 
@@ -56,7 +56,7 @@ class Inode:
         self.unsynced: list[Change] = []
 
     def change(self, change: Change) -> None:
-        """Apply a change to what programs see."""
+        """Apply a change to the cached contents."""
         change.apply(self.cached)
         self.unsynced.append(change)
         if len(self.unsynced) > WRITEBACK_CHANGES:
@@ -69,17 +69,16 @@ class Inode:
         del self.unsynced[:changes]
 
     def give_up(self, rng: random.Random) -> None:
-        """A sync has failed: a part of the changes is on the disk, and the rest is never written, though programs still
-        see it.
+        """Handle a failed sync: only some changes become durable, and the rest stay visible but are never written.
 
-        Linux behaves like this, and no later sync reports it (Rebello et al., "Can Applications Recover from fsync
+        Linux behaves this way, and later syncs do not report it (Rebello et al., "Can Applications Recover from fsync
         Failures?", USENIX ATC 2020).
         """
         self.write_back(rng.randint(0, len(self.unsynced)))
         self.unsynced.clear()
 
     def settle(self, rng: random.Random, torn: bool, holes: bool) -> list[str]:
-        """Lose power: decide which unsynced changes are on the disk. Returns what was lost."""
+        """Decide which unsynced changes survive a power loss, and return descriptions of the losses."""
         content, unsynced = self.durable, self.unsynced
         losses: list[str] = []
         kept = unsynced[: rng.randint(0, len(unsynced))]
@@ -101,7 +100,7 @@ class Inode:
         return losses
 
     def rot(self, rng: random.Random, chance: float) -> list[str]:
-        """Flip one bit of each sector of `durable` with this chance. Returns which."""
+        """Flip one bit in each durable sector with the given probability, and return descriptions of the flips."""
         content = self.durable
         flipped: list[str] = []
         if chance > 0:
@@ -114,7 +113,7 @@ class Inode:
 
 
 def _cut(write: Write, rng: random.Random) -> int:
-    """Number of bytes that are left of a torn write: at least one, but not all."""
+    """Return how many bytes of a torn write survive: at least one, but not all."""
     end = write.offset + len(write.data)
     sectors = range(write.offset // SECTOR_BYTES + 1, (end - 1) // SECTOR_BYTES + 1)
     if sectors and rng.random() < 0.5:

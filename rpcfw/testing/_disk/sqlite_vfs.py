@@ -1,6 +1,6 @@
-"""DiskVFS: stores the files of SQLite on a simulated disk, where a crash may lose what was not synced.
+"""An SQLite VFS that stores files on a simulated disk, where a crash can lose unsynced data.
 
-Files and directories are synced as in SQLite's own VFS for Unix (os_unix.c).
+Files and directories are synced as in SQLite's own Unix VFS (os_unix.c).
 """
 
 from __future__ import annotations
@@ -32,39 +32,44 @@ _NEW_NAMES = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | ap
 _LOCKS_OF = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
 """The real VFS that provides locks. This one keeps the shared memory of a write-ahead log off the disk."""
 _UNIX_EPOCH_MS = 210_866_760_000_000
-"""The beginning of 1970 as a Julian day, as SQLite counts."""
+"""The Unix epoch in milliseconds since the start of the Julian period, as SQLite expects."""
 _numbers = itertools.count(1)
-_left: list[apsw.Connection] = []
+_crashed_connections: list[apsw.Connection] = []
 """Connections of crashed hosts, which are closed when the next one is opened."""
-atexit.register(_left.clear)
+atexit.register(_crashed_connections.clear)
 
 
 class DiskVFS(apsw.VFS):
-    """A VFS on a simulated disk. Make another one after each crash.
+    """An SQLite virtual file system (VFS) on a simulated disk, for use with apsw. Create a new one after each crash.
 
-    Before SQLite changes a file it passes a crash point: ``sqlite write NAME``, ``sqlite truncate NAME``,
-    ``sqlite sync NAME`` and ``sqlite delete NAME``.
+    Before each change to a file, it passes one of these crash points: `sqlite write NAME`, `sqlite truncate NAME`,
+    `sqlite sync NAME` or `sqlite delete NAME`.
 
     Attributes:
-        name: for the constructor of `apsw.Connection`: ``apsw.Connection("orders.db", vfs=vfs.name)``. It is registered
-            as long as this object or such a connection exists.
+        name: the name to pass to `apsw.Connection`. It stays registered while this object or a connection to it exists.
+
+    Example:
+        ```python
+        vfs = DiskVFS(host.disk)
+        connection = apsw.Connection("orders.db", vfs=vfs.name)
+        ```
     """
 
     def __init__(self, disk: Disk) -> None:
-        _left.clear()
+        _crashed_connections.clear()
         self.name = f"rpcfw-{next(_numbers)}"
         self._disk = disk
         self._life = disk.life
         super().__init__(self.name)
 
     def has_power(self) -> bool:
-        """Whether there was no crash since this VFS was made."""
+        """Return whether the disk has had power ever since this VFS was created."""
         return self._life == self._disk.life and self._disk.has_power()
 
-    # ------------------------------------------------------------------------- what SQLite asks for, by its names
+    # ------------------------------------------------------------------------- the SQLite VFS interface
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> _File:  # type: ignore[override]
-        """Open a file; without a name a temporary one."""
+        """Open a file, or a temporary file if there is no name."""
         flags[1] = flags[0]
         if name is None:
             return _File(self, Disk(random.Random(0)), "temporary", flags[0])
@@ -72,7 +77,7 @@ class DiskVFS(apsw.VFS):
         try:
             return kind(self, self._disk, name if isinstance(name, str) else name.filename(), flags[0])
         except OSError as error:
-            raise _told(apsw.SQLITE_CANTOPEN, error) from error
+            raise _sqlite_error(apsw.SQLITE_CANTOPEN, error) from error
 
     def xDelete(self, filename: str, syncdir: bool) -> None:
         """Remove a file. Removing a journal commits its transaction."""
@@ -84,36 +89,36 @@ class DiskVFS(apsw.VFS):
                     self._disk.fsync_dir()
             except OSError as error:
                 missing = isinstance(error, FileNotFoundError)
-                raise _told(
+                raise _sqlite_error(
                     apsw.SQLITE_IOERR_DELETE_NOENT if missing else apsw.SQLITE_IOERR_DELETE, error
                 ) from error
 
     def xAccess(self, pathname: str, flags: int) -> bool:
-        """Whether there is such a file."""
+        """Return whether the file exists."""
         return self.has_power() and self._disk.exists(pathname)
 
     def xFullPathname(self, name: str) -> str:
-        """The name itself, since there is only one directory."""
+        """Return the name unchanged, since the disk has only one directory."""
         return name
 
     def xSleep(self, microseconds: int) -> int:
-        """Return at once, since no other code could release a lock meanwhile."""
+        """Return immediately, since no other code could release a lock during the sleep."""
         return microseconds
 
     def xCurrentTimeInt64(self) -> int:
-        """The real date, which simulations do not change."""
+        """Return the real date and time, which is not simulated."""
         return _UNIX_EPOCH_MS + int(time.time() * 1_000)
 
     def xGetLastError(self) -> tuple[int, str | None]:
-        """Nothing, since the raised error has the details."""
+        """Return no error details, since the raised exception already has them."""
         return 0, None
 
 
 class _File:
     """An open file, with the methods that apsw calls.
 
-    SQLite also writes when a connection is closed, which may be long after a crash, when it is garbage. Such calls are
-    ignored without an error; only new transactions are refused.
+    SQLite also writes when a connection is closed, which the garbage collector may do long after a crash. Such writes
+    are silently ignored; only new transactions are rejected.
     """
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
@@ -137,7 +142,7 @@ class _File:
         except OSError as error:
             if not self._vfs.has_power():
                 return b""
-            raise _told(apsw.SQLITE_IOERR_READ, error) from error
+            raise _sqlite_error(apsw.SQLITE_IOERR_READ, error) from error
 
     def xWrite(self, data: bytes, offset: int) -> None:
         crash_point(self._before_write)
@@ -146,7 +151,7 @@ class _File:
         except OSError as error:
             if not self._is_log and not self._vfs.has_power():  # only transactions write to the log
                 return
-            raise _told(apsw.SQLITE_IOERR_WRITE, error) from error
+            raise _sqlite_error(apsw.SQLITE_IOERR_WRITE, error) from error
 
     def xTruncate(self, newsize: int) -> None:
         crash_point(f"sqlite truncate {self._name}")
@@ -154,7 +159,7 @@ class _File:
             try:
                 self._file.truncate(newsize)
             except OSError as error:
-                raise _told(apsw.SQLITE_IOERR_TRUNCATE, error) from error
+                raise _sqlite_error(apsw.SQLITE_IOERR_TRUNCATE, error) from error
 
     def xSync(self, flags: int) -> None:
         crash_point(f"sqlite sync {self._name}")
@@ -165,7 +170,7 @@ class _File:
                     self._disk.fsync_dir()
                     self._sync_name = False
             except OSError as error:
-                raise _told(apsw.SQLITE_IOERR_FSYNC, error) from error
+                raise _sqlite_error(apsw.SQLITE_IOERR_FSYNC, error) from error
 
     def xFileSize(self) -> int:
         return self._file.size if self._vfs.has_power() else 0
@@ -180,19 +185,19 @@ class _File:
         return False
 
     def xLock(self, level: int) -> None:
-        """There are no other connections."""
+        """Do nothing, since no other connection uses this file."""
 
     def xUnlock(self, level: int) -> None:
-        """There are no other connections."""
+        """Do nothing, since no other connection uses this file."""
 
     def xCheckReservedLock(self) -> bool:
         return False
 
 
 class _Database(_File, apsw.VFSFile):
-    """The locks of a database, and the shared memory for its write-ahead log.
+    """A database file, with locks and the shared memory for its write-ahead log.
 
-    For both SQLite uses an empty real file, a new one after each crash.
+    SQLite uses an empty real file for both. The real file is replaced after each crash.
     """
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
@@ -213,7 +218,7 @@ class _Database(_File, apsw.VFSFile):
     def xLock(self, level: int) -> None:
         if level == apsw.SQLITE_LOCK_SHARED and not self._vfs.has_power():  # this begins a transaction
             error = _no_power(self._name)
-            raise _told(apsw.SQLITE_IOERR_LOCK, error) from error
+            raise _sqlite_error(apsw.SQLITE_IOERR_LOCK, error) from error
         for file in self._sharing.files:
             if not file._vfs.has_power():
                 apsw.VFSFile.xUnlock(file, apsw.SQLITE_LOCK_NONE)  # its process did not close it
@@ -237,7 +242,7 @@ class _Sharing:
 
     def power_lost(self) -> None:
         """Keep the connections, since they cannot be closed while the objects of a host are discarded."""
-        _left.extend(self._connections())
+        _crashed_connections.extend(self._connections())
 
     def close(self) -> None:
         """Close all connections. SQLite keeps their files, which refer to the whole simulation."""
@@ -254,8 +259,8 @@ def _no_power(name: str) -> OSError:
     return OSError(errno.EIO, "the disk lost power since this database was opened; open it again", name)
 
 
-def _told(code: int, error: OSError) -> Exception:
+def _sqlite_error(code: int, error: OSError) -> Exception:
     """Convert an error of the disk to one of SQLite."""
-    told = apsw.exception_for(apsw.SQLITE_FULL if error.errno == errno.ENOSPC else code)
-    told.args = (f"{error.strerror}: {error.filename}",)
-    return told
+    converted = apsw.exception_for(apsw.SQLITE_FULL if error.errno == errno.ENOSPC else code)
+    converted.args = (f"{error.strerror}: {error.filename}",)
+    return converted

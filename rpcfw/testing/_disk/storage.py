@@ -1,7 +1,6 @@
-"""SimStorage: `rpcfw.storage.FileStorage` on a simulated disk, with the same steps.
+"""`SimStorage`, which performs the same steps as `rpcfw.storage.FileStorage` on a simulated disk.
 
-Each step takes simulated time, so that a crash may come between any two of them, such as between a write and the end of
-its sync.
+Each step takes simulated time, so a crash can occur between any two steps, such as between a write and its sync.
 """
 
 from __future__ import annotations
@@ -17,25 +16,32 @@ T = TypeVar("T")
 
 
 class SimStorage(SteppedStorage):
-    """A `rpcfw.storage.Storage` on a simulated disk, such as ``SimStorage(host.disk)`` in a host's main.
+    """An implementation of `rpcfw.storage.Storage` on a simulated disk.
 
-    `Disk.conditions` has the latencies and failures of its operations.
+    Set `Disk.conditions` to control the latency and failure rate of its operations.
+
+    Example:
+        ```python
+        async def main(host):
+            storage = SimStorage(host.disk)
+            await storage.append("log", b"entry", sync=True)
+        ```
     """
 
     def __init__(self, disk: Disk) -> None:
-        super().__init__(_Files(disk), self._in_time)
+        super().__init__(_Files(disk), self._run_steps)
         self._disk = disk
         self._waiting: deque[tuple[Steps[Any], asyncio.Future[Any]]] = deque()
 
-    async def _in_time(self, steps: Steps[T]) -> T:
-        """Run operations like a thread: one after the other, and to the end even if their caller was cancelled."""
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        """Run operations one at a time and to completion, as a thread would, even if the caller is cancelled."""
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((steps, done))
         if len(self._waiting) == 1:
-            self._go_on()
+            self._run_next_step()
         return await done
 
-    def _go_on(self) -> None:
+    def _run_next_step(self) -> None:
         """Run the next step of the first operation, and schedule the one after it."""
         while self._waiting:
             steps, done = self._waiting[0]
@@ -50,7 +56,7 @@ class SimStorage(SteppedStorage):
                 if not done.done():
                     done.set_exception(error)
             else:
-                asyncio.get_running_loop().call_later(self._disk.draw_s(step), self._go_on)
+                asyncio.get_running_loop().call_later(self._disk.draw_s(step), self._run_next_step)
                 return
             self._waiting.popleft()
 

@@ -1,7 +1,6 @@
-"""Calls that arrive twice, as when a client retries over another connection while the first attempt is still on its
-way.
+"""Delivers calls twice, as happens when a client retries while its first attempt is still in transit.
 
-The call is repeated, not its bytes: handlers get a second call with the same arguments and metadata.
+The duplicate is a new call with the same arguments and metadata, not a copy of the bytes.
 """
 
 from __future__ import annotations
@@ -28,18 +27,18 @@ if TYPE_CHECKING:
     from rpcfw.testing._loop.trace import Trace
 
 LATER_S = Latency(1.0, sigma=2.0)
-"""Half of the duplicates come within a second, one in fifty after more than a minute."""
+"""Half of the duplicates arrive within a second, and one in fifty after more than a minute."""
 _PATIENCE_S = 60.0
 """How long a duplicate waits for a server that is down."""
 _PAUSE_S = 0.5
 
 
 class Duplicates:
-    """Repeats calls.
+    """Sends duplicates of calls.
 
     Attributes:
-        probability: that an attempt at a unary call is repeated.
-        after_s: the delay of the duplicate.
+        probability: the probability that an attempt of a unary call is duplicated.
+        after_s: the delay before the duplicate is sent.
     """
 
     def __init__(self, rng: random.Random, trace: Trace) -> None:
@@ -47,7 +46,7 @@ class Duplicates:
         self.after_s: Delay | float = LATER_S
         self._rng = rng
         self._trace = trace
-        self._coming: set[asyncio.Task[None]] = set()
+        self._pending: set[asyncio.Task[None]] = set()
         self._is_sender = False
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
@@ -57,17 +56,17 @@ class Duplicates:
         return _RepeatedAttempts(handler, client, self)
 
     def draws(self, call: Call) -> bool:
-        """Whether this call is repeated."""
+        """Decide at random whether to duplicate this call."""
         return call.method.kind is CallKind.UNARY and self._rng.random() < self.probability
 
     def send(self, call: Call, peer: str) -> None:
-        """Repeat a call at that address, even if its client or the server crashes meanwhile."""
+        """Send a duplicate of a call to `peer`, even if the client or the server crashes in the meantime."""
         after_s = self.after_s if isinstance(self.after_s, (int, float)) else self.after_s.draw(self._rng)
         task = asyncio.get_running_loop().create_task(
             self._send(call, peer, after_s), name=f"duplicate of {call.method.path}", context=context_on(None)
         )
-        self._coming.add(task)
-        task.add_done_callback(self._coming.discard)
+        self._pending.add(task)
+        task.add_done_callback(self._pending.discard)
 
     async def _send(self, call: Call, peer: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
@@ -87,13 +86,13 @@ class Duplicates:
                     if error.code is Code.UNAVAILABLE and error.executed is False:
                         await asyncio.sleep(_PAUSE_S)
                         continue
-                except Exception:  # nobody waits for the outcome
+                except Exception:  # the outcome is ignored
                     pass
                 return
 
 
 class _RepeatedAttempts(RetryableHandler):
-    """Makes the attempts of one client, and has some of them repeated."""
+    """Performs the attempts of one client and duplicates some of them."""
 
     def __init__(self, handler: RetryableHandler, client: Client, duplicates: Duplicates) -> None:
         self._attempt = handler.attempt
@@ -104,7 +103,9 @@ class _RepeatedAttempts(RetryableHandler):
         if not self._duplicates.probability or not self._duplicates.draws(call):
             return self._attempt(call, recover)
         traffic = call.traffic
-        sent = msgspec.structs.replace(call, traffic=_SentCall(traffic, lambda peer: self._again(call, peer)))
+        sent = msgspec.structs.replace(
+            call, traffic=_SentCall(traffic, lambda peer: self._duplicate(call, peer))
+        )
         if recover is None:
             return self._attempt(sent)
 
@@ -113,12 +114,11 @@ class _RepeatedAttempts(RetryableHandler):
 
         return self._attempt(sent, recover_first)
 
-    def _again(self, call: Call, peer: str) -> None:
-        """Repeat a call that is being sent now."""
+    def _duplicate(self, call: Call, peer: str) -> None:
+        """Duplicate a call that is being sent."""
         metadata = call.metadata
-        if (
-            KEY in metadata and MEMORY not in metadata
-        ):  # as `Retry` does, so that a server with another memory refuses it
+        # Like `Retry`, include the ID of the server's reply cache, so that a restarted server rejects the call.
+        if KEY in metadata and MEMORY not in metadata:
             left_s = call.remaining_s(asyncio.get_running_loop())
             if memory := self._memory_of(peer):
                 span = {SPAN: f"{left_s:.3f}"} if left_s != math.inf else {}
@@ -137,16 +137,16 @@ class _RepeatedAttempts(RetryableHandler):
 
 
 class _SentCall:
-    """Learns where a call is sent first, and passes everything on to the observers of its bytes."""
+    """Captures the peer that a call is first sent to, and forwards all events to the call's traffic observer."""
 
-    def __init__(self, traffic: Traffic | None, again: Callable[[str], None]) -> None:
+    def __init__(self, traffic: Traffic | None, duplicate: Callable[[str], None]) -> None:
         self._traffic = traffic
-        self._again: Callable[[str], None] | None = again
+        self._duplicate: Callable[[str], None] | None = duplicate
 
     def request(self, peer: str, size: int, /) -> None:
-        again, self._again = self._again, None
-        if again is not None:
-            again(peer)
+        duplicate, self._duplicate = self._duplicate, None
+        if duplicate is not None:
+            duplicate(peer)
         if self._traffic is not None:
             self._traffic.request(peer, size)
 

@@ -1,7 +1,7 @@
-"""Nemesis: injects the faults of a schedule into a cluster, each at its time, and undoes them.
+"""Injects the faults of a schedule into a cluster and undoes them when they end.
 
-It decides when, and what applies while faults overlap. The cluster implements their effects. The name and the idea are
-Jepsen's.
+The nemesis handles timing and overlapping faults, and the cluster implements their effects. The name and the idea come
+from Jepsen.
 """
 
 from __future__ import annotations
@@ -29,45 +29,45 @@ HEAL = "heal"
 
 
 class FaultTarget(Protocol):
-    """A cluster that faults can be injected into. Only `crash` and `restart` are coroutines; the others act at once.
+    """A cluster that faults can be injected into. `crash` and `restart` are async; the other methods act immediately.
 
-    Faults of one host may overlap. The nemesis calls these methods so that each fault lasts until its own end.
+    Faults on one host may overlap. The nemesis calls these methods so that each fault lasts for its full duration.
     """
 
     async def crash(self, host: str) -> None:
-        """Cut its power. This also ends a pause."""
+        """Cut a host's power. This also ends a pause."""
         ...
 
     async def restart(self, host: str) -> None:
-        """Start it again after a crash. Its network is as slow and its clock as wrong as before."""
+        """Restart a host after a crash. Its network slowdown and clock drift remain."""
         ...
 
     def pause(self, host: str) -> None:
-        """Stop its processor. Not called for a host that is paused or down."""
+        """Suspend a host. This is not called for a host that is already paused or down."""
         ...
 
     def resume(self, host: str) -> None:
-        """Continue after `pause`."""
+        """Resume a paused host."""
         ...
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool) -> None:
-        """Lose all messages between the groups, or with `one_way` only those from `group_a`. May be called again."""
+        """Drop all messages between the groups, or only those from `group_a` if `one_way` is set. May be repeated."""
         ...
 
     def heal(self, group_a: Group, group_b: Group) -> None:
-        """Let messages pass between the groups again, both ways."""
+        """Restore communication between the groups in both directions."""
         ...
 
     def slow(self, host: str, factor: float) -> None:
-        """Make its network slower by this factor; 1 is normal. Also called while it is down."""
+        """Slow down a host's network by a factor, where 1 is normal. Also called while the host is down."""
         ...
 
     def drift(self, host: str, rate: float) -> None:
-        """Let its clock run at this rate, in seconds per true second; 1 is correct. Also called while it is down."""
+        """Set a host's clock rate, where 1 is accurate. Also called while the host is down."""
         ...
 
     def lossy(self, probability: float) -> None:
-        """Lose additional messages everywhere with this probability; 0 is normal."""
+        """Drop additional messages on the whole network with this probability. Pass 0 to stop."""
         ...
 
     def record(self, kind: str, host: str, text: str) -> None:
@@ -82,30 +82,33 @@ class FaultTargetWithPoints(FaultTarget, Protocol):
     """A cluster for schedules with crashes at a `crash_point`."""
 
     def crash_at(self, host: str, point: str) -> None:
-        """Cut its power when its code next reaches this point. `crash` may be called before or after that."""
+        """Crash a host when its code next reaches this point. `crash` may be called before or after that."""
         ...
 
     async def pass_points(self, host: str) -> bool:
-        """Remove its crash points, and start the host again if it has reached one; whether it has."""
+        """Remove a host's crash points, restart it if it reached one, and return whether it did."""
         ...
 
 
 class FaultTargetWithDuplicates(FaultTarget, Protocol):
-    """A cluster for schedules with "duplicate"."""
+    """A cluster that supports "duplicate" faults."""
 
     def duplicate_calls(self, probability: float) -> None:
-        """Let calls arrive a second time with this probability; 0 is normal."""
+        """Deliver calls twice with this probability. Pass 0 to stop."""
         ...
 
 
 class Nemesis:
-    """Injects faults. It may run several schedules at a time if they have no host in common."""
+    """Injects the faults of a `Schedule` into a cluster. `Simulation.inject` runs one for you.
+
+    It can run several schedules concurrently if they have no hosts in common.
+    """
 
     async def run(self, cluster: FaultTarget, schedule: Schedule) -> None:
-        """Inject each fault at its time from now on, and return when the last one has been undone.
+        """Inject each fault at its scheduled time, relative to now, and return after the last one is undone.
 
-        All faults are also undone when this is cancelled or the cluster raises an error, after a crash or restart in
-        progress is complete. Run it outside of all hosts, where the loop has true time.
+        If this is cancelled or the cluster raises an error, any crash or restart in progress completes and all faults
+        are undone. Run it outside any host, so that it uses global time.
         """
         loop = asyncio.get_running_loop()
         start_s = loop.time()
@@ -121,23 +124,23 @@ class Nemesis:
 
 
 def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
-    """The beginnings and ends of faults in order; at the same time ends come first."""
+    """Return the starts and ends of all faults in time order. At equal times, ends come first."""
     begins = [(fault.at_s, True, fault) for fault in schedule]
     ends = [(fault.ends_s, False, fault) for fault in schedule]
     return sorted(begins + ends, key=lambda edge: edge[:2])
 
 
 class _Injection:
-    """The faults that are in force in one run, and the state of the cluster.
+    """The active faults of one run and the resulting state of the cluster.
 
-    A host is down or paused as long as any fault requires it. Of two values the later one applies.
+    A host stays down or paused while any fault requires it. If two faults set a value, the later one applies.
     """
 
     def __init__(self, cluster: FaultTarget) -> None:
         self._cluster = cluster
         self._active: list[Fault] = []
         self._down: set[str] = set()
-        self._waiting: set[str] = set()  # for a crash point, which they may have reached
+        self._waiting: set[str] = set()  # hosts with an armed crash point, which they may have reached
         self._paused: set[str] = set()
 
     async def begin(self, fault: Fault) -> None:
@@ -166,7 +169,7 @@ class _Injection:
             await self._settle(fault)
 
     async def end_all(self) -> None:
-        """Undo all faults, the last first, and what is left of a failed attempt to end one."""
+        """Undo all faults in reverse order, including any that previously failed to end."""
         for fault in reversed(self._active.copy()):
             await self.end(fault)
         for host in sorted(self._down | self._waiting):
@@ -176,7 +179,7 @@ class _Injection:
         self._cluster.partition(*fault.groups, fault.kind == "one_way")
 
     async def _settle(self, fault: Fault) -> None:
-        """Update what this fault acts on to the state that the faults in force require."""
+        """Update the targets of this fault to the state that the active faults require."""
         if fault.kind == "lossy":
             self._cluster.lossy(self._value(fault.kind, None, usual=0.0))
         elif fault.kind == "duplicate":

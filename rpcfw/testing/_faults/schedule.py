@@ -1,7 +1,7 @@
-"""Schedules of faults: written by hand, read from a report, or random.
+"""Fault schedules, which can be written by hand, parsed from a report or generated at random.
 
-Only values: `nemesis` injects the faults, and `shrinking` reduces them. A failing test prints its schedule as text,
-which can be parsed again without loss.
+`nemesis` injects the faults and `shrinking` minimizes them. A failing test prints its schedule as text that can be
+parsed again without loss.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Group: TypeAlias = tuple[str, ...]
 Targets: TypeAlias = Group | tuple[Group, Group]
 
 KINDS: tuple[Kind, ...] = ("crash", "partition", "one_way", "pause", "slow", "drift", "lossy")
-"""The kinds of random faults by default."""
+"""The fault kinds that `random_schedule` uses by default."""
 _ALL_KINDS: tuple[Kind, ...] = (*KINDS, "duplicate")
 _EVERYWHERE = ("lossy", "duplicate")
 """The kinds without a host."""
@@ -50,19 +50,28 @@ _STEP_S = 0.001
 
 @dataclasses.dataclass(frozen=True)
 class Fault:
-    """One fault that lasts for a while. `str(fault)` is its line in a schedule.
+    """A fault with a start time and a duration. `str(fault)` returns its line in a schedule.
+
+    The kinds of faults are:
+
+    - "crash": the hosts lose power, and restart when the fault ends.
+    - "pause": the hosts are suspended, as with SIGSTOP.
+    - "partition": two groups of hosts cannot reach each other.
+    - "one_way": messages from the first group do not reach the second.
+    - "slow": the hosts' network is `value` times slower.
+    - "drift": the hosts' clocks advance by `value` seconds per second.
+    - "lossy": the whole network drops messages with probability `value`.
+    - "duplicate": calls are delivered twice with probability `value`.
 
     Attributes:
-        at_s: when it begins, in seconds of true time from the start of the schedule.
-        kind: "crash" (power loss, then a restart), "pause" (as by SIGSTOP), "partition" (two groups cannot reach each
-            other), "one_way" (what the first group sends does not reach the second), "slow" (the host's network),
-            "drift" (its clock), "lossy" (the whole network loses messages), "duplicate" (calls arrive twice).
-        targets: names of hosts; two groups of names for "partition" and "one_way"; empty for "lossy" and "duplicate".
-        lasts_s: its duration.
-        value: the factor of "slow" (how many times slower), the rate of "drift" (seconds that the host's clock counts
-            in one true second), the probability of "lossy" and "duplicate"; 0 for the other kinds.
-        point: for a "crash": the host loses its power when its code first reaches this `crash_point` during the fault,
-            and restarts at the end. "" for at once.
+        at_s: the start time, in seconds of global time from the start of the schedule.
+        kind: the kind of fault.
+        targets: a tuple of host names. Use two such tuples for "partition" and "one_way", and an empty tuple for
+            "lossy" and "duplicate".
+        lasts_s: the duration in seconds.
+        value: the factor, rate or probability. Must be 0 for kinds that have none.
+        point: for a "crash", the `crash_point` at which the host loses power, if its code reaches that point during the
+            fault. If empty, the host crashes immediately.
     """
 
     at_s: float
@@ -75,16 +84,14 @@ class Fault:
     def __post_init__(self) -> None:
         """Raises ValueError if the fault is not valid."""
         if self.kind not in _ALL_KINDS:
-            raise ValueError(
-                f"there is no fault of kind {self.kind!r}; the kinds are {', '.join(_ALL_KINDS)}"
-            )
+            raise ValueError(f"unknown fault kind {self.kind!r}; expected one of {', '.join(_ALL_KINDS)}")
         if not 0.0 <= self.at_s < math.inf:
             raise ValueError(
-                f"at_s={self.at_s!r} of a {self.kind} is no time: say how many seconds after the start"
+                f"at_s={self.at_s!r} of a {self.kind} must be a finite number of seconds, 0 or more"
             )
         if not self.at_s < self.ends_s < math.inf:
             raise ValueError(
-                f"lasts_s={self.lasts_s!r} of a {self.kind} is no duration: give it some time to last"
+                f"lasts_s={self.lasts_s!r} of a {self.kind} must be a finite number of seconds above 0"
             )
         word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
         if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
@@ -96,18 +103,18 @@ class Fault:
             raise ValueError(f"value={self.value!r} of a {self.kind} is not allowed; its {word} is {allowed}")
         if self.point and (self.kind != "crash" or self.point != " ".join(self.point.split())):
             raise ValueError(
-                f"point={self.point!r} of a {self.kind}: only a crash has one, words with a space between"
+                f"point={self.point!r} of a {self.kind}: only a crash takes a point (words separated by one space)"
             )
         _check_targets(self.kind, self.targets)
 
     @property
     def ends_s(self) -> float:
-        """When it ends, in seconds from the start of the schedule."""
+        """The end time, in seconds from the start of the schedule."""
         return self.at_s + self.lasts_s
 
     @property
     def hosts(self) -> Group:
-        """All its hosts, those of both groups included."""
+        """All hosts that the fault targets, including both groups of a partition."""
         if self.kind in _BETWEEN:
             one, other = self.groups
             return one + other
@@ -115,21 +122,21 @@ class Fault:
 
     @property
     def groups(self) -> tuple[Group, Group]:
-        """The two sides of a "partition", the senders and the receivers of a "one_way"."""
+        """The two sides of a "partition", or the senders and receivers of a "one_way" fault."""
         if self.kind not in _BETWEEN:
-            raise ValueError(f"a {self.kind} has no groups; ask for its hosts")
+            raise ValueError(f"a {self.kind} has no groups; use the hosts attribute")
         return cast("tuple[Group, Group]", self.targets)
 
     @property
     def victims(self) -> frozenset[str]:
-        """The hosts that it affects; of two groups the smaller one."""
+        """The affected hosts. For a partition, this is the smaller group."""
         if self.kind in _BETWEEN:
             one, other = self.groups
             return frozenset(one if len(one) <= len(other) else other)
         return frozenset(self.hosts)
 
     def columns(self) -> tuple[str, str, str, str]:
-        """The parts of its line: time, kind, hosts, duration and value."""
+        """Return the columns of the fault's line: time, kind, hosts, and duration with value."""
         if self.kind in _BETWEEN:
             whom = _BETWEEN[self.kind].join(",".join(group) for group in self.groups)
         else:
@@ -147,19 +154,27 @@ class Fault:
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
-    """Faults in the order of their beginnings. `str(schedule)` is text that `Schedule.parse` reads."""
+    """A sequence of faults, sorted by start time. `Schedule.parse` reads the text that `str(schedule)` returns.
+
+    Example:
+        ```python
+        schedule = Schedule.parse("12.5 s  crash  orders  for 3 s")
+        await simulation.inject(schedule)
+        ```
+    """
 
     faults: tuple[Fault, ...] = ()
 
     def __post_init__(self) -> None:
-        """Sort by the beginnings; faults that begin together keep their order."""
+        """Sort the faults by start time. The sort is stable."""
         object.__setattr__(self, "faults", tuple(sorted(self.faults, key=lambda fault: fault.at_s)))
 
     @classmethod
     def parse(cls, text: str) -> Schedule:
-        """Read the text of a schedule. Empty lines and lines that begin with # are ignored.
+        """Parse a schedule from text. Empty lines and lines that start with `#` are ignored.
 
-        Raises ValueError that names the line and the problem.
+        Raises:
+            ValueError: if a line is invalid. The message includes the line number.
         """
         faults: list[Fault] = []
         for number, line in enumerate(text.splitlines(), start=1):
@@ -172,7 +187,7 @@ class Schedule:
         return cls(tuple(faults))
 
     def at_points(self, rng: random.Random, points: Sequence[str]) -> Schedule:
-        """Let about half of the crashes happen at one of these crash points instead of at once."""
+        """Return a copy in which about half of the crashes happen at a random one of these crash points."""
         return Schedule(
             tuple(
                 dataclasses.replace(fault, point=rng.choice(points))
@@ -205,35 +220,34 @@ def random_schedule(
     mean_gap_s: float = 5.0,
     at_most: int | None = None,
 ) -> Schedule:
-    """A random schedule. On average faults begin `mean_gap_s` apart and last as long; all end before `span_s`.
+    """Generate a random fault schedule.
 
-    With a single host there are no partitions. The same generator and hosts give the same schedule in every process.
+    The same generator state and hosts produce the same schedule in every process. With a single host there are no
+    partitions.
 
     Args:
-        rng: source of randomness.
-        hosts: that may be affected.
-        span_s: time in which all faults begin and end. Run longer than this if the system has to recover.
-        kinds: the kinds of faults, all with the same probability.
-        mean_gap_s: seconds of true time.
-        at_most: the most hosts that are affected at a time, as in `Fault.victims`. None for no limit.
+        rng: the random generator.
+        hosts: the names of the hosts that faults may affect.
+        span_s: the time within which all faults start and end. Keep running after it if the system needs to recover.
+        kinds: the kinds of faults to choose from, with equal probability.
+        mean_gap_s: the mean time between the starts of faults, and also their mean duration, in seconds.
+        at_most: the maximum number of hosts affected at once, as counted by `Fault.victims`. None means no limit.
     """
     unknown = sorted(set(kinds) - set(_ALL_KINDS))
     if unknown:
-        raise ValueError(f"kinds={unknown} are no faults; the kinds are {', '.join(_ALL_KINDS)}")
+        raise ValueError(f"unknown fault kinds {unknown}; expected any of {', '.join(_ALL_KINDS)}")
     drawn: list[Kind] = [
         kind for kind in _ALL_KINDS if kind in kinds and (len(hosts) > 1 or kind not in _BETWEEN)
     ]
     if not hosts or not drawn:
         raise ValueError(
-            f"none of the faults {sorted(kinds)} can affect hosts={list(hosts)}: name more of either"
+            f"none of the faults {sorted(kinds)} can affect hosts={list(hosts)}; add more kinds or hosts"
         )
     if not 0.0 < mean_gap_s < math.inf or not 0.0 < span_s < math.inf:
         raise ValueError(f"span_s={span_s!r} and mean_gap_s={mean_gap_s!r} must both be finite and above 0")
     limit = len(hosts) if at_most is None else at_most
     if limit < 1:
-        raise ValueError(
-            f"at_most={at_most!r} allows no fault: give at least 1, or no kinds of faults at all"
-        )
+        raise ValueError(f"at_most={at_most!r} must be at least 1")
     faults: list[Fault] = []
     at_s = rng.expovariate(1.0 / mean_gap_s)
     while at_s < span_s:
@@ -255,9 +269,7 @@ def random_schedule(
 
 
 def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: int) -> Targets:
-    """The hosts of a random fault: usually one, sometimes several; for partitions two groups, which need not include
-    all hosts.
-    """
+    """Choose the hosts of a random fault: usually one, or two groups (not always all hosts) for a partition."""
     if kind in _EVERYWHERE:
         return ()
     if kind not in _BETWEEN:
@@ -274,41 +286,43 @@ def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: i
 def _check_targets(kind: Kind, targets: Targets) -> None:
     if kind in _EVERYWHERE:
         if targets:
-            raise ValueError(f"targets={targets!r}: {kind!r} affects the whole network; leave them empty, ()")
+            raise ValueError(f"targets={targets!r}: {kind!r} affects the whole network; pass an empty tuple")
         return
     groups: tuple[object, ...] = targets if kind in _BETWEEN else (targets,)
     if kind in _BETWEEN and len(groups) != 2:
-        raise ValueError(f"targets={targets!r} of a {kind} are not two groups; give two tuples of host names")
+        raise ValueError(f"targets={targets!r} of a {kind} must be two tuples of host names")
     names: list[str] = []
     for group in groups:
         if not isinstance(group, tuple) or not group:
-            raise ValueError(f"targets={targets!r} of a {kind}: {group!r} is not a tuple with names of hosts")
+            raise ValueError(f"targets={targets!r} of a {kind}: {group!r} is not a tuple of host names")
         for name in cast("Iterable[object]", group):
             if not isinstance(name, str) or not _HOST.fullmatch(name):
-                raise ValueError(f"{name!r} cannot name a host: use a word without spaces and without , | >")
+                raise ValueError(
+                    f"{name!r} is not a valid host name: it must not contain spaces or any of , | >"
+                )
             names.append(name)
     if len(names) != len(set(names)):
-        raise ValueError(f"targets={targets!r} of a {kind} name a host twice; name each host once")
+        raise ValueError(f"targets={targets!r} of a {kind} list a host more than once")
 
 
 def _read(line: str) -> Fault:
     match = _LINE.fullmatch(line)
     if match is None:
-        raise ValueError("it does not read like '12.5 s  crash  orders  for 3 s'")
+        raise ValueError("expected a line like '12.5 s  crash  orders  for 3 s'")
     kind = cast("Kind", match["kind"])
     text = match["targets"]
     targets: Targets
     if kind in _BETWEEN:
         sides = [_read_group(side) for side in text.split(_BETWEEN[kind].strip())]
         if len(sides) != 2:
-            raise ValueError(f"a {kind} stands between two groups, as in 'a,b{_BETWEEN[kind]}c'")
+            raise ValueError(f"a {kind} requires two groups, as in 'a,b{_BETWEEN[kind]}c'")
         targets = (sides[0], sides[1])
     else:
         targets = () if kind in _EVERYWHERE and text == "*" else _read_group(text)
     word = _VALUES[kind][0] if kind in _VALUES else None
     if match["word"] != word:
         raise ValueError(
-            f"a {kind} ends in its {word}, as in '{word} 2'" if word else f"a {kind} has no value"
+            f"a {kind} must end with its {word}, as in '{word} 2'" if word else f"a {kind} has no value"
         )
     return Fault(
         float(match["at"]),
@@ -325,5 +339,5 @@ def _read_group(text: str) -> Group:
 
 
 def _number(seconds: float) -> str:
-    """The shortest text for the same float."""
+    """Return the shortest text that parses back to the same float."""
     return repr(float(seconds)).removesuffix(".0")

@@ -1,7 +1,7 @@
-"""Reduces a schedule of faults that makes a run fail to a short one with round numbers that still does.
+"""Minimizes a failing fault schedule to a short one with round numbers that still fails.
 
-A function that is passed in runs the system. Faults are removed by delta debugging
-(Zeller and Hildebrandt, Simplifying and Isolating Failure-Inducing Input, IEEE TSE 2002, algorithm ddmin).
+The caller provides the function that runs the system. Faults are removed by delta debugging (the ddmin algorithm in
+Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", IEEE TSE 2002).
 """
 
 from __future__ import annotations
@@ -17,49 +17,47 @@ Faults = tuple[Fault, ...]
 _DURATIONS_S = tuple(round(digit * 10.0**power, 3) for power in range(-3, 5) for digit in (1, 2, 5))
 """The durations that are tried: round numbers from a millisecond to some hours."""
 _DIGITS = (-1, 0, 1, 2)
-"""Times are rounded to tens of seconds if it still fails then, or to seconds, tenths or hundredths."""
+"""The precisions to try when rounding times, from tens of seconds to hundredths."""
 
 
 def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: int = 200) -> Schedule:
-    """Find a simpler schedule that still fails: fewer faults, fewer hosts, shorter faults, rounder times.
+    """Return a simpler schedule that still fails, with fewer faults, fewer hosts, shorter faults and rounder times.
 
-    It is deterministic. No fault ends later than before.
+    The result is deterministic, and no fault ends later than in the original.
 
     Args:
-        schedule: one that fails.
-        fails: runs the system under a schedule, and returns whether the failure occurs again. It is called at most once
-            for each schedule.
-        attempts: the most calls of `fails`; the result is the best schedule so far.
+        schedule: a schedule that causes the failure.
+        fails: a function that runs the system with a schedule and returns whether the failure occurs. It is called at
+            most once per schedule.
+        attempts: the maximum number of calls to `fails`. At the limit, the best schedule so far is returned.
 
     Raises:
-        ValueError: the given schedule does not fail, so that the failure does not depend on seed and schedule alone; or
-            `attempts` is less than 1.
+        ValueError: if `attempts` is less than 1, or if `schedule` does not fail, which means that the failure is not
+            determined by the seed and the schedule alone.
     """
     if attempts < 1:
-        raise ValueError(
-            f"attempts={attempts} leaves none to see whether the schedule fails: give at least 1"
-        )
-    question = _Question(fails, attempts)
-    if not question.ask(schedule.faults):
+        raise ValueError(f"attempts={attempts} must be at least 1")
+    oracle = _Oracle(fails, attempts)
+    if not oracle.ask(schedule.faults):
         raise ValueError(f"this schedule does not fail, there is nothing to shrink:\n{schedule}")
-    if question.ask(()):
+    if oracle.ask(()):
         return Schedule()
-    faults = _fewest(schedule.faults, question)
+    faults = _fewest(schedule.faults, oracle)
     for index in range(len(faults)):
-        faults = _with_fewer_hosts(faults, index, question)
+        faults = _with_fewer_hosts(faults, index, oracle)
     longer: Faults = ()
     while faults != longer:  # often a fault only has to last longer than another one
         longer = faults
         for index in range(len(faults)):
-            faults = _shorter(faults, index, question)
-    faults = _rounder_together(faults, question)
+            faults = _shorter(faults, index, oracle)
+    faults = _rounder_together(faults, oracle)
     for index in range(len(faults)):
-        faults = _rounder(faults, index, question)
+        faults = _rounder(faults, index, oracle)
     return Schedule(faults)
 
 
-class _Question:
-    """Whether a run with these faults fails, with a cache; False when there are no attempts left."""
+class _Oracle:
+    """Tests whether a set of faults fails, and caches the results. Returns False once the attempts are used up."""
 
     def __init__(self, fails: Callable[[Schedule], bool], attempts: int) -> None:
         self._fails = fails
@@ -76,18 +74,18 @@ class _Question:
         return self._answers[schedule]
 
 
-def _fewest(faults: Faults, question: _Question) -> Faults:
-    """Remove faults until all that are left are needed, as far as there are attempts (ddmin)."""
+def _fewest(faults: Faults, oracle: _Oracle) -> Faults:
+    """Remove faults until all remaining ones are needed or the attempts run out (ddmin)."""
     parts = 2
     while len(faults) > 1:
         bounds = [len(faults) * part // parts for part in range(parts + 1)]
         slices = [slice(*pair) for pair in itertools.pairwise(bounds)]
-        alone = next((faults[part] for part in slices if question.ask(faults[part])), None)
+        alone = next((faults[part] for part in slices if oracle.ask(faults[part])), None)
         if alone is not None:
             faults, parts = alone, 2
             continue
         others = (faults[: part.start] + faults[part.stop :] for part in slices)
-        without = next((rest for rest in others if question.ask(rest)), None)
+        without = next((rest for rest in others if oracle.ask(rest)), None)
         if without is not None:
             faults, parts = without, max(parts - 1, 2)
         elif parts < len(faults):
@@ -97,18 +95,18 @@ def _fewest(faults: Faults, question: _Question) -> Faults:
     return faults
 
 
-def _with_fewer_hosts(faults: Faults, index: int, question: _Question) -> Faults:
-    """Leave out one host after the other."""
+def _with_fewer_hosts(faults: Faults, index: int, oracle: _Oracle) -> Faults:
+    """Try removing each host from one fault."""
     for host in faults[index].hosts:
         for targets in _without(faults[index], host):
             simpler = _replaced(faults, index, dataclasses.replace(faults[index], targets=targets))
-            if question.ask(simpler):
+            if oracle.ask(simpler):
                 faults = simpler
     return faults
 
 
 def _without(fault: Fault, host: str) -> Iterator[Targets]:
-    """The targets without a host, if any are left."""
+    """Yield the fault's targets without the given host, unless that leaves a group empty."""
     if fault.kind in ("partition", "one_way"):
         one, other = (tuple(name for name in group if name != host) for group in fault.groups)
         if one and other:
@@ -117,7 +115,7 @@ def _without(fault: Fault, host: str) -> Iterator[Targets]:
         yield tuple(name for name in fault.hosts if name != host)
 
 
-def _shorter(faults: Faults, index: int, question: _Question) -> Faults:
+def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
     """Search for the shortest round duration that still fails, assuming that longer ones fail as well."""
     fault = faults[index]
     durations = [duration_s for duration_s in _DURATIONS_S if duration_s < fault.lasts_s]
@@ -125,34 +123,34 @@ def _shorter(faults: Faults, index: int, question: _Question) -> Faults:
     while low < high:
         middle = (low + high) // 2
         simpler = _replaced(faults, index, dataclasses.replace(fault, lasts_s=durations[middle]))
-        if question.ask(simpler):
+        if oracle.ask(simpler):
             faults, high = simpler, middle
         else:
             low = middle + 1
     return faults
 
 
-def _rounder_together(faults: Faults, question: _Question) -> Faults:
+def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
     """Round the beginnings of all faults to as few digits as possible."""
     for digits in _DIGITS:
         simpler = tuple(dataclasses.replace(fault, at_s=_floor(fault.at_s, digits)) for fault in faults)
-        if question.ask(simpler):
+        if oracle.ask(simpler):
             return simpler
     return faults
 
 
-def _rounder(faults: Faults, index: int, question: _Question) -> Faults:
+def _rounder(faults: Faults, index: int, oracle: _Oracle) -> Faults:
     """Round the beginning and the duration of one fault."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
-        if question.ask(_replaced(faults, index, fault)):
+        if oracle.ask(_replaced(faults, index, fault)):
             faults = _replaced(faults, index, fault)
             break
     for digits in _DIGITS:
         lasts_s = _floor(faults[index].lasts_s, digits)
         if lasts_s > 0.0:
             simpler = _replaced(faults, index, dataclasses.replace(faults[index], lasts_s=lasts_s))
-            if question.ask(simpler):
+            if oracle.ask(simpler):
                 return simpler
     return faults
 

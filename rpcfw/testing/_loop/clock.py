@@ -1,7 +1,6 @@
-"""The host that the running code belongs to, and the clocks of hosts.
+"""Tracks which host the running code belongs to, and converts between host clocks and global time.
 
-The host is a context variable, which tasks, timers and callbacks inherit from the code that made them. The loop and the
-network are elsewhere.
+The current host is a context variable, which tasks, timers and callbacks inherit from the code that created them.
 """
 
 from __future__ import annotations
@@ -12,30 +11,30 @@ from typing import Protocol
 from rpcfw.crash_points import HOST
 
 START_S = 1_000.0
-"""The true time at the start. It is not zero, which would hide code that forgets to ask for the time."""
+"""The global time at the start. It is nonzero to expose code that assumes the clock starts at 0."""
 OUTSIDE = "outside"
-"""The network's name for the place of code that runs on no host."""
+"""The network name for code that runs outside any host."""
 
 
 class SimHost(Protocol):
-    """What the loop needs to know of a simulated host."""
+    """The interface that the loop needs from a simulated host."""
 
     @property
     def name(self) -> str:
-        """Its name on the network."""
+        """The host's name on the network."""
         ...
 
     @property
     def dead(self) -> bool:
-        """Whether it has lost its power, so that none of its code runs any more."""
+        """Whether the host has lost power, so that its code no longer runs."""
         ...
 
     def local(self, true_s: float, /) -> float:
-        """What this host's clock shows at a true time. It never goes back."""
+        """Convert a global time to this host's local time, which is monotonic."""
         ...
 
     def true(self, local_s: float, /) -> float:
-        """The true time at which this host's clock shows `local_s`, up to rounding."""
+        """Convert this host's local time to a global time, up to rounding."""
         ...
 
 
@@ -43,38 +42,39 @@ _HOST: contextvars.ContextVar[SimHost | None] = HOST
 
 
 def current_host() -> SimHost | None:
-    """The host that the running code belongs to; None outside of all hosts."""
+    """Return the simulated host that the running code belongs to, or None outside any host."""
     return _HOST.get()
 
 
 def host_of(context: contextvars.Context) -> SimHost | None:
-    """The host that code run in this context belongs to."""
+    """Return the host of a context, or None."""
     return context.get(_HOST)
 
 
 def host_name() -> str:
-    """The current host's name for the network, `OUTSIDE` where there is none."""
+    """Return the current host's network name, or `OUTSIDE` if there is no host."""
     host = _HOST.get()
     return OUTSIDE if host is None else host.name
 
 
 def context_on(host: SimHost | None) -> contextvars.Context:
-    """A copy of the current context in which code belongs to that host, for ``create_task(..., context=...)``."""
+    """Return a copy of the current context that belongs to `host`, for `create_task(..., context=...)`."""
     context = contextvars.copy_context()
     context.run(_HOST.set, host)
     return context
 
 
 def settle(context: contextvars.Context) -> None:
-    """Make the code of an empty context belong to the current host."""
+    """Assign the current host to a context that has none."""
     host = current_host()
     if host is not None and _HOST not in context:
         context.run(_HOST.set, host)
 
 
 def true_time_of(host: SimHost, local_s: float) -> float:
-    """The first true time at which a host's clock shows `local_s`, or slightly later, but never earlier: a timer that
-    fires too early would be set for the same time again and again.
+    """Convert a host's local time to a global time, rounding up.
+
+    A timer that fired slightly early would be rescheduled for the same time forever.
     """
     true_s = host.true(local_s)
     step_s = max(abs(true_s), 1.0) * 2.0**-52

@@ -1,7 +1,7 @@
-"""Discard objects without running any of their code: no ``finally``, no ``__exit__``, no ``__del__``.
+"""Discards objects without running their `finally` blocks, `__exit__` or `__del__` methods.
 
-This simulates a loss of power. Python has no call for it, but at the recursion limit it enters no function and resumes
-no coroutine. So objects are released there.
+This simulates a power loss. Python has no API for it, but at the recursion limit it cannot enter a function or resume a
+coroutine, so the objects are released at that depth.
 """
 
 from __future__ import annotations
@@ -12,18 +12,19 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 Step = Callable[[], object]
-"""A method in C, since no other can be called at the limit."""
+"""A function implemented in C. Python functions cannot be called at the recursion limit."""
 
 
 def discard(running: Sequence[Step], kept: list[Any]) -> None:
-    """Close coroutines, empty a list, and collect all that was only reachable from these. Other garbage is discarded in
-    the same way, so collect it before.
+    """Close the coroutines, clear the list, and collect everything that was only reachable from them.
+
+    Unrelated garbage is also discarded without finalizers, so collect it first.
     """
     trace, profile, hook = sys.gettrace(), sys.getprofile(), sys.unraisablehook
     sys.settrace(None)  # a debugger's trace functions could not run either, and Python would remove them
-    if callable(profile):  # that of cProfile is written in C, and could not be set again
+    if callable(profile):  # cProfile's profiler is written in C and could not be restored
         sys.setprofile(None)
-    sys.unraisablehook = id  # called for each refusal: a function in C that does nothing
+    sys.unraisablehook = id  # a C function that silently swallows each RecursionError
     try:
         _at_the_limit([*running, kept.clear, gc.collect])
     finally:
@@ -39,9 +40,9 @@ def _at_the_limit(steps: Sequence[Step]) -> None:
         max((0,), key=_nothing)
     except RecursionError:
         for step in steps:
-            try:  # noqa: SIM105  # contextlib.suppress is a function of Python's, and could not run
+            try:  # noqa: SIM105  # contextlib.suppress is Python code and cannot run here
                 step()
-            except RecursionError:  # warned by a coroutine that is closed here
+            except RecursionError:  # raised when a closed coroutine emits a warning
                 pass
         return
     _at_the_limit(steps)

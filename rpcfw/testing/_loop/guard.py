@@ -1,8 +1,8 @@
-"""Refuses calls that would leave a simulation: real waits, sockets and threads.
+"""Rejects calls that would escape a simulation: real sleeps, sockets, processes and threads.
 
-While a simulated loop runs, the functions of the standard library that do so raise `RealIOError` in its thread, and
-work as usual in all others. After BlockHound and blockbuster, which find blocking calls on real loops. Files are not
-guarded; the loop's own methods are in `refusals`.
+While a simulated loop runs, these standard library functions raise `RealIOError` in the loop's thread and work normally
+in other threads. File access is not guarded, and the loop's own methods are handled in `refusals`. Modelled on
+BlockHound and blockbuster, which detect blocking calls on real event loops.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from rpcfw.testing._loop.refusals import RealIOError
 
 _SLEEP = "use asyncio.sleep, which takes virtual time"
 _STREAMS = "use asyncio's streams, transports and datagram endpoints, which reach the simulated network"
-_NAMES = "ask the loop, as asyncio.get_running_loop().getaddrinfo does, for names of simulated hosts"
-_PROCESSES = "run the other program's part as a simulated host, or a double of it"
-_THREADS = "use asyncio.to_thread, which the loop runs in line"
-_LOCKS = "only another thread could end this, and there is none: use asyncio's Event, Queue or Lock"
+_NAMES = "use asyncio.get_running_loop().getaddrinfo, which resolves simulated hosts"
+_PROCESSES = "run the other program's logic on a simulated host, or replace it with a fake"
+_THREADS = "use asyncio.to_thread, which the simulated loop runs inline"
+_LOCKS = "a simulation has no other threads to wait for; use asyncio's Event, Queue or Lock"
 
 _UNGUARDED: ContextVar[bool] = ContextVar("rpcfw_sim_unguarded", default=False)
 _OBSERVERS = ("pydevd", "_pydev", "debugpy", "logging")
 """Modules that may make such calls: debuggers and logging, which are not part of the simulation."""
 _NEAR_FRAMES = 8
-"""Number of stack frames in which one of them is looked for."""
+"""The number of stack frames to search for one of those modules."""
 
 
 class _Call(NamedTuple):
-    """A function of a module, or a method of a class, and when a call of it is harmless."""
+    """A guarded function or method, with a predicate for calls that are allowed."""
 
     owner: Any
     name: str
@@ -48,7 +48,7 @@ class _Call(NamedTuple):
 
     @property
     def label(self) -> str:
-        """Its name in messages."""
+        """The function's name, for error messages."""
         if not isinstance(self.owner, type):
             return f"{self.owner.__name__}.{self.name}"
         of = f"{self.owner.__module__}.{self.owner.__name__}"
@@ -87,7 +87,7 @@ CALLS = (
     _Call(threading.Event, "wait", _LOCKS, lambda event, timeout=None: event.is_set() or _no_wait(timeout)),
     _Call(threading.Condition, "wait", _LOCKS, lambda condition, timeout=None: _no_wait(timeout)),
 )
-"""All guarded functions. Locks are not among them, since calls of the loop itself could not be told apart."""
+"""All guarded functions. Locks are not guarded, because the loop's own use of them cannot be distinguished."""
 
 
 class _Guard:
@@ -126,12 +126,12 @@ class _Guard:
 
 
 _GUARD = _Guard()
-"""One for the whole process, since the functions are replaced for all threads."""
+"""A process-wide singleton, because the functions are replaced for all threads."""
 
 
 @contextlib.contextmanager
 def guarded() -> Iterator[None]:
-    """Refuse what blocks or leaves the simulation, in this thread."""
+    """Reject blocking calls and real I/O in this thread while the block runs."""
     _GUARD.enter()
     try:
         yield
@@ -141,7 +141,10 @@ def guarded() -> Iterator[None]:
 
 @contextlib.contextmanager
 def unguarded() -> Iterator[None]:
-    """Allow this code to block and do real I/O. It takes real time, and is not reproducible."""
+    """Allow blocking calls and real I/O inside a simulation while the `with` block runs.
+
+    Such calls take real time and are not reproducible.
+    """
     token = _UNGUARDED.set(True)
     try:
         yield

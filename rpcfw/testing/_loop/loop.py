@@ -1,8 +1,8 @@
-"""SimLoop: an event loop in which waiting takes no time, and every run with one seed is the same.
+"""`SimLoop`, a deterministic event loop in which waiting takes no real time.
 
-Its network methods lead to simulated hosts, so that asyncio and all transports run on it unchanged. The network itself
-and the hosts are elsewhere. After trio's MockClock with autojump, and FoundationDB's simulator (Zhou et al.,
-"FoundationDB: A Distributed Unbundled Transactional Key Value Store", 2021, 4).
+Its network methods connect to simulated hosts, so asyncio code and all transports run on it unchanged. Modelled on
+trio's MockClock with autojump, and on FoundationDB's simulator (Zhou et al., "FoundationDB: A Distributed Unbundled
+Transactional Key Value Store", 2021, section 4).
 """
 
 from __future__ import annotations
@@ -35,18 +35,27 @@ _GRACE_S = 3_600.0
 
 @refusing
 class SimLoop(SimSockets, VirtualLoop):
-    """An asyncio loop in virtual time. Its runs are reproducible by the seed, also in other processes.
+    """An asyncio event loop that runs in virtual time. The same seed produces the same run, in any process.
 
-    When nothing is ready the clock jumps to the next timer. Without a timer it raises `DeadlockError`. Real I/O and
-    blocking calls raise `RealIOError`. Three things are not reproducible: the order of sets of strings, which depends
-    on PYTHONHASHSEED, that of sets of objects that hash by address, and random numbers from other sources than `rng`.
+    When no callback is ready, the clock jumps to the next timer. If there is no timer, the loop raises `DeadlockError`.
+    Real I/O and blocking calls raise `RealIOError`.
+
+    Three things are not reproducible: the order of sets of strings, which depends on PYTHONHASHSEED; the order of sets
+    of objects that hash by address; and random numbers that do not come from `rng`.
 
     Args:
-        seed: of all randomness; `rng` derives further generators from it.
-        permute: run what is ready in a random order: within a turn, steps of tasks and due timers of hosts may change
-            places. Plain callbacks keep their order, as asyncio guarantees. Sets of tasks and futures also iterate in a
-            random order.
-        limit_s: true seconds after which it raises `DeadlockError`; it can then run as long again. None for no limit.
+        seed: the seed for all randomness. `rng` derives further generators from it.
+        permute: whether to shuffle the task steps and host timers that are ready in each iteration. Other callbacks
+            keep their order, as asyncio guarantees. Sets of tasks and futures also iterate in a random order.
+        limit_s: the virtual time in seconds after which the loop raises `DeadlockError`, or None for no limit. The
+            limit restarts after each such error.
+
+    Example:
+        ```python
+        loop = SimLoop(seed=1)
+        loop.run_until_complete(asyncio.sleep(3600))  # returns immediately
+        loop.finish()
+        ```
     """
 
     _executor_shutdown_called: bool
@@ -59,7 +68,7 @@ class SimLoop(SimSockets, VirtualLoop):
     # ------------------------------------------------------------------------------------------------ tasks
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Make a future."""
+        """Create a future with a reproducible hash."""
         return SimFuture(loop=self)
 
     def create_task(
@@ -70,7 +79,7 @@ class SimLoop(SimSockets, VirtualLoop):
         context: contextvars.Context | None = None,
         **options: Any,
     ) -> asyncio.Task[T]:
-        """Make a task, by the task factory if there is one. With asyncio's eager factory it is an eager one."""
+        """Create a task, using the task factory if one is set. asyncio's eager task factory is supported."""
         if context is not None:
             settle(context)
         factory = self.get_task_factory()
@@ -90,30 +99,28 @@ class SimLoop(SimSockets, VirtualLoop):
         context: contextvars.Context | None = None,
         late: bool = False,
     ) -> asyncio.Task[T]:
-        """Make a task that starts at once, if Python supports that and it is not to be late. Servers use it for
-        handlers.
-        """
+        """Create a task for a server's handler. It starts eagerly on Python 3.12 and later, unless `late` is set."""
         if late or sys.version_info < (3, 12):
             return SimHandlerTask(coro, loop=self, name=name, context=context)
         return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
-        """An empty context on the current host, for objects that outlive the calling code."""
+        """Return an empty context on the current host, for objects that outlive the calling code."""
         context = contextvars.Context()
         settle(context)
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Whether code of a context still runs, which it does not after a crash of its host."""
+        """Return whether code in this context can still run, which is false after its host has crashed."""
         host = host_of(context)
         return host is None or not host.dead
 
     def run_in_executor(
         self, executor: Executor | None, func: Callable[[Unpack[Ts]], T], *args: *Ts
     ) -> asyncio.Future[T]:
-        """Call a function in the next turn, in a copy of this context, and not in a thread.
+        """Call a function in the next loop iteration, in a copy of the current context, without using a thread.
 
-        There is no running loop in the function, as in a thread. A function that waits for the loop waits for ever.
+        As in a thread, the function sees no running loop. If it waits for the loop, it blocks forever.
         """
         self._check_closed()
         if executor is None and self._executor_shutdown_called:
@@ -131,9 +138,9 @@ class SimLoop(SimSockets, VirtualLoop):
         except (SystemExit, KeyboardInterrupt):
             raise
         except StopIteration as error:  # a future does not accept it
-            told = RuntimeError(f"a function in an executor raised {error!r}")
-            told.__cause__ = error
-            future.set_exception(told)
+            wrapped = RuntimeError(f"a function in an executor raised {error!r}")
+            wrapped.__cause__ = error
+            future.set_exception(wrapped)
         except BaseException as error:
             future.set_exception(error)
         else:
@@ -142,7 +149,7 @@ class SimLoop(SimSockets, VirtualLoop):
             asyncio._set_running_loop(self)
 
     def _asyncgen_finalizer_hook(self, agen: AsyncGenerator[Any, Any]) -> None:
-        """Close a generator that is garbage, on the host that began it, unless that has crashed."""
+        """Close a garbage-collected generator on the host that started it, unless that host has crashed."""
         may_run, host = self._asyncgens.take(agen)
         if may_run and not self.is_closed():
             self.call_soon_threadsafe(self._end_generator, agen, context=context_on(host))
@@ -157,17 +164,17 @@ class SimLoop(SimSockets, VirtualLoop):
         if host is None or not host.dead:
             super().call_exception_handler(context)
 
-    # ------------------------------------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------------------------------------ shutdown
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109  # asyncio's
-        """Refuse further calls of `run_in_executor` without an executor."""
+        """Reject further calls to `run_in_executor` that use the default executor."""
         self._executor_shutdown_called = True
 
     def finish(self) -> None:
-        """Cancel the tasks that are left, in the order they were made, wait for their end, and close the loop.
+        """Cancel the remaining tasks in creation order, wait for them, and close the loop.
 
         Raises:
-            DeadlockError: a task does not end.
+            DeadlockError: if a task does not finish.
         """
         for host in [*self._held]:
             self.release(host)
@@ -190,10 +197,12 @@ def run(
     permute: bool = False,
     limit_s: float | None = None,
 ) -> T:
-    """Run a coroutine function on a new loop, cancel the tasks that it leaves, and return its result.
+    """Run a coroutine function on a new `SimLoop` and return its result. Remaining tasks are cancelled.
+
+    `seed`, `permute` and `limit_s` are passed to `SimLoop`.
 
     Raises:
-        DeadlockError: it waits for what never happens.
+        DeadlockError: if the function waits for something that never happens.
     """
     with steady_garbage():
         loop = SimLoop(seed, permute=permute, limit_s=limit_s)

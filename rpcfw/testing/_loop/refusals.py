@@ -1,6 +1,6 @@
-"""The methods that a simulated loop refuses because they would do real I/O, and what to use instead.
+"""The event loop methods that a simulated loop rejects because they need real I/O, with their alternatives.
 
-They raise an error, since a test would prove nothing if they silently did nothing.
+They raise an error because a test would prove nothing if they silently did nothing.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from rpcfw.errors import CopiedError
 T = TypeVar("T")
 
 _STREAMS = "use create_connection or create_server, which reach the simulated network"
-_PROCESSES = "run the other program's part as a simulated host, or call a function through run_in_executor"
+_PROCESSES = "run the other program's logic on a simulated host, or call a function through run_in_executor"
 _SIGNALS = "stop, pause or crash the simulated host from the scenario"
 _TLS = "test TLS itself on a real loop; in the simulation use tcp://"
 
@@ -43,11 +43,11 @@ REFUSED: dict[str, str] = {
     "add_signal_handler": _SIGNALS,
     "remove_signal_handler": _SIGNALS,
 }
-"""From methods of a loop to what to use instead."""
+"""The suggested alternative for each rejected method."""
 
 
 class RealIOError(CopiedError, NotImplementedError):
-    """A call would have done real I/O, or blocked. The message names it, and what to use instead."""
+    """Raised when simulated code blocks or performs real I/O. The message names the call and an alternative."""
 
     def __init__(self, call: str, instead: str) -> None:
         super().__init__(f"{call} cannot be simulated: {instead}")
@@ -57,9 +57,7 @@ Unsimulated = RealIOError  # the older name
 
 
 def refusing(loop_type: type[T]) -> type[T]:
-    """A class decorator that makes every method in `REFUSED` raise `RealIOError`, coroutine functions when they are
-    called.
-    """
+    """Decorate a loop class so that every method in `REFUSED` raises `RealIOError` as soon as it is called."""
     for name, instead in REFUSED.items():
         setattr(loop_type, name, _refusal(name, instead))
     return loop_type
@@ -68,7 +66,7 @@ def refusing(loop_type: type[T]) -> type[T]:
 def refuse_options(call: str, options: dict[str, Any]) -> None:
     """Raise `RealIOError` if a network call was given a real socket or TLS."""
     if options.get("sock") is not None:
-        raise RealIOError(f"{call}(sock=...)", "leave the socket out and give host and port")
+        raise RealIOError(f"{call}(sock=...)", "pass host and port instead of a socket")
     if options.get("ssl"):
         raise RealIOError(f"{call}(ssl=...)", _TLS)
 

@@ -37,11 +37,11 @@ class SimNetwork(Protocol):
         ...
 
     def getaddrinfo(self, host: Any, port: Any, /, **options: Any) -> list[Any]:
-        """Look a name up, as socket.getaddrinfo."""
+        """Resolve a name, like `socket.getaddrinfo`."""
         ...
 
     def getnameinfo(self, sockaddr: Any, flags: int = 0, /) -> tuple[str, str]:
-        """Name an address, as socket.getnameinfo."""
+        """Resolve an address to a name, like `socket.getnameinfo`."""
         ...
 
 
@@ -86,7 +86,7 @@ class SimSockets:
         return self._network("getaddrinfo").getaddrinfo(host, port, **options)
 
     async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> Any:
-        """Name an address of the simulated network."""
+        """Resolve an address on the simulated network to a host name."""
         return self._network("getnameinfo").getnameinfo(sockaddr, flags)
 
     def _network(self, call: str) -> SimNetwork:

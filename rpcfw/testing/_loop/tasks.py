@@ -1,7 +1,7 @@
 """Tasks and futures whose hashes are the same in every run.
 
-asyncio and services keep tasks in sets. A plain task hashes by its address, so a set of them would iterate differently
-in each process. What asyncio.gather returns is a future of asyncio's own.
+asyncio and services keep tasks in sets. A regular task hashes by its address, so such a set would iterate differently
+in each process. The future returned by `asyncio.gather` is still a regular asyncio future.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rpcfw.testing._loop.virtual import VirtualLoop
 
 T = TypeVar("T")
 _FEW_GENERATORS = 100
-"""Number of generators that may be garbage before the list is cleaned."""
+"""The number of dead generators to tolerate before the table is swept."""
 
 
 class SimFuture(asyncio.Future[T]):
@@ -62,10 +62,10 @@ class SimTask(asyncio.Task[T]):
 
 
 class SimHandlerTask(HandlerTask[T], SimTask[T]):
-    """A handler's task that does not start at once."""
+    """A handler task that does not start eagerly."""
 
     def _context_to_wait_in(self) -> contextvars.Context:
-        return context_on(self.host)  # a host that stands still begins with nothing
+        return context_on(self.host)  # so that the task does not start while its host is paused
 
 
 class GeneratorsInOrder:
@@ -109,7 +109,7 @@ class GeneratorsInOrder:
 
 
 def _may_run(host: weakref.ref[SimHost] | None) -> bool:
-    """Whether code of this host may run: it has not crashed, and still exists. None stands for no host."""
+    """Return whether a host still exists and has not crashed. None means no host, and returns True."""
     if host is None:
         return True
     known = host()

@@ -1,4 +1,4 @@
-"""Timers: a heap of timers by true time, which are set by hosts whose clocks run at different rates.
+"""A heap of timers ordered by global time, for hosts whose clocks run at different rates.
 
 Timers with equal times keep their order.
 """
@@ -21,7 +21,7 @@ _FEW_CANCELLED = 100
 
 
 class SimHandle(asyncio.Handle):
-    """asyncio's handle, made without a check for debug mode, where the loop makes another one."""
+    """A faster `asyncio.Handle` that skips the debug mode check. In debug mode, the loop uses a regular handle."""
 
     __slots__ = ()
 
@@ -42,7 +42,7 @@ class SimHandle(asyncio.Handle):
 
 
 class SimTimer(asyncio.TimerHandle):
-    """A timer. `clock` is the host whose time it uses; None for true time."""
+    """A timer. `clock` is the host whose time it uses, or None for global time."""
 
     __slots__ = ("clock",)
     clock: SimHost | None
@@ -75,12 +75,12 @@ class Timers:
         """Add a timer. Raises ValueError if its time is NaN."""
         due = timer._when if timer.clock is None else _due(timer)
         if math.isnan(due):
-            raise ValueError("a timer set for nan would never fire; give a number of seconds")
+            raise ValueError("cannot schedule a timer for nan; pass a number of seconds")
         heapq.heappush(self.heap, (due, self._next(), timer))
-        timer._scheduled = True  # so that the loop is told of a cancellation
+        timer._scheduled = True  # makes asyncio notify the loop of a cancellation
 
     def next_due(self) -> float:
-        """The true time of the next timer that is not cancelled; infinite without any."""
+        """Return the global time of the next active timer, or infinity if there is none."""
         heap = self.heap
         while heap and heap[0][2]._cancelled:
             heapq.heappop(heap)[2]._scheduled = False
@@ -125,7 +125,7 @@ class Timers:
         return taken
 
     def clear(self) -> None:
-        """Remove all."""
+        """Cancel and remove all timers."""
         self._keep(lambda timer: False)
 
     def __len__(self) -> int:
@@ -133,7 +133,7 @@ class Timers:
         return len(self.heap) - self._cancelled
 
     def of_hosts(self) -> int:
-        """Number of these that were set by hosts."""
+        """Return the number of active timers that were set by hosts."""
         return sum(not timer._cancelled and timer.clock is not None for _, _, timer in self.heap)
 
     def _keep(self, wanted: Callable[[SimTimer], bool]) -> None:

@@ -1,7 +1,7 @@
-"""Trace: the events of a simulated run, and a digest that tells whether two runs were equal.
+"""The event trace of a simulated run, with a digest for comparing runs.
 
-The digest covers every event; only the latest ones are kept in memory. Loop, network and hosts record the events. After
-the trace hashes of FoundationDB's simulation (Zhou et al., SIGMOD 2021, section 4).
+The loop, the network and the hosts record events. The digest covers all of them, but only the latest are kept in
+memory. Modelled on the trace hashes of FoundationDB's simulator (Zhou et al., SIGMOD 2021, section 4).
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ _UNHASHED = 64
 
 
 class Event(NamedTuple):
-    """One event. `str(event)` is a readable line.
+    """One event in a trace. `str(event)` returns a readable line.
 
     Attributes:
-        number: counted from 0 over the whole run.
-        time_s: true time, without the drift of hosts.
-        kind: one word: `SEND`, `RECEIVE`, `LOST`, a fault's name, or the recorder's own.
-        host: the host; "" for events of the whole network, such as a partition.
+        number: the position in the whole run, starting at 0.
+        time_s: the global time, unaffected by clock drift.
+        kind: `SEND`, `RECEIVE`, `LOST`, the name of a fault, or a custom word.
+        host: the host name, or an empty string for network-wide events such as a partition.
         text: a description.
-        details: further facts.
+        details: additional fields.
     """
 
     number: int
@@ -58,23 +58,23 @@ class Event(NamedTuple):
 
 
 _Fields: TypeAlias = tuple[int, float, str, str, str, Mapping[str, Detail]]
-"""The fields of an event, which is created when it is read."""
+"""The fields of an event. The `Event` object is only created when it is read."""
 _Message: TypeAlias = tuple[int, float, str, str, str, int, str]
-"""The same for a message of the network, with the two details message and peer."""
+"""The fields of a network message event, with the message ID and the peer in place of the details."""
 
 
 class Trace:
-    """Records events. Not thread-safe.
+    """Records the events of a simulation. Not thread-safe.
 
-    Two runs that record the same events at the same times in the same order have the same digest, in whatever process
-    and with whatever PYTHONHASHSEED. Addresses in texts (`<Task at 0x7f...>`) are replaced, as they differ from run to
-    run; a text that lists a set must sort it.
+    Two runs that record the same events at the same times and in the same order have the same digest, regardless of the
+    process or PYTHONHASHSEED. Memory addresses in texts (`<Task at 0x7f...>`) are removed, because they differ between
+    runs. If a text lists a set, sort it first.
     """
 
     def __init__(self, now: Callable[[], float], *, keep: int = KEPT_EVENTS) -> None:
-        """Use `now()`, true time in seconds, for events, and keep the latest `keep` events in memory."""
+        """Create a trace that gets the global time from `now()` and keeps the latest `keep` events in memory."""
         if keep < 0:
-            raise ValueError(f"keep={keep} is negative: say how many events to keep, 0 for the digest alone")
+            raise ValueError(f"keep={keep} is negative; use 0 to keep only the digest")
         self._now = now
         self._kept: collections.deque[_Fields | _Message] = collections.deque(maxlen=keep)
         self._hash = hashlib.sha256()
@@ -96,14 +96,14 @@ class Trace:
             elif value is not None and not isinstance(value, (int, float)):
                 raise TypeError(
                     f"detail {name}={value!r} of {kind!r} is a {type(value).__name__}; record a str, int, float, bool "
-                    "or None, for nothing else is sure to read the same in every run"
+                    "or None, because other types may differ between runs"
                 )
         event = (self.recorded, self._now(), kind, host, text, details or _NOTHING)
         self._kept.append(event)
         self._unhashed.append(event)
         self.recorded += 1
         if len(self._unhashed) >= _UNHASHED:
-            self._take_in()
+            self._update_digest()
 
     def carried(self, kind: str, host: str, text: str, message: int, peer: str) -> None:
         """Like ``record(kind, host, text, message=message, peer=peer)``, but faster."""
@@ -112,9 +112,9 @@ class Trace:
         self._unhashed.append(event)
         self.recorded += 1
         if len(self._unhashed) >= _UNHASHED:
-            self._take_in()
+            self._update_digest()
 
-    def _take_in(self) -> None:
+    def _update_digest(self) -> None:
         """Add pending events to the digest. It covers every field, in an unambiguous encoding."""
         facts = [
             event if len(event) == 7 else (*event[:5], sorted(event[5].items())) for event in self._unhashed
@@ -127,7 +127,7 @@ class Trace:
         self._unhashed.clear()
 
     def send(self, source: str, target: str, text: str = "", **details: Detail) -> int:
-        """Record that a message leaves `source` for `target`. Returns its id for `received` and `lost`."""
+        """Record that `source` sent a message to `target`, and return its ID for `receive` and `lose`."""
         message = self._messages
         self._messages += 1
         self.record(SEND, source, text, message=message, peer=target, **details)
@@ -142,8 +142,8 @@ class Trace:
         self.record(LOST, source, text, message=message, peer=target, **details)
 
     def digest(self) -> str:
-        """SHA-256 over all events so far, in hexadecimal. More events may follow."""
-        self._take_in()
+        """Return the hexadecimal SHA-256 digest of all events so far. More events can be recorded afterwards."""
+        self._update_digest()
         return self._hash.hexdigest()
 
     @property
@@ -162,7 +162,7 @@ class Trace:
 
 
 def _encode_any(facts: object) -> bytes:
-    """The same for events with numbers of more than 64 bits or with lone surrogates."""
+    """Encode an event that may contain integers over 64 bits or lone surrogates."""
     try:
         return _encode(facts)
     except (OverflowError, UnicodeEncodeError):

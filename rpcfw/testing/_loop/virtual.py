@@ -1,7 +1,6 @@
-"""VirtualLoop: the part of `SimLoop` that has virtual time, and decides what runs next.
+"""`VirtualLoop`, the part of `SimLoop` that implements virtual time and scheduling.
 
-Tasks, futures and the network are in `SimLoop`. After
-trio's MockClock with autojump.
+Tasks, futures and the network are in `SimLoop`. Modelled on trio's MockClock with autojump.
 """
 
 from __future__ import annotations
@@ -28,18 +27,21 @@ from rpcfw.testing._loop.waiting import in_order, waiting
 
 Ts = TypeVarTuple("Ts")
 
-_RESTLESS_TURNS = 1_000_000
-"""Number of consecutive turns without a wait that count as an endless busy wait."""
+_MAX_BUSY_TURNS = 1_000_000
+"""The number of consecutive iterations without waiting after which the loop reports a busy wait."""
 _BUSY_TURNS, _BUSY_S = 1_000, 0.001
-"""After this number of such turns, this time passes, in case the code waits for time to pass."""
+"""After this many iterations without waiting, the clock advances by this much, in case code is polling the time."""
 _COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
-"""Numbers of turns between garbage collections, with the generation; see `steady_garbage`."""
+"""The number of iterations between garbage collections of each generation; see `steady_garbage`."""
 _FROZEN_BY_PYTHON = 1_000
 """Python 3.12 counts some hundred immortal objects as frozen. More means that the program has frozen its own."""
 
 
 class DeadlockError(RuntimeError):
-    """All tasks wait for ever, or one is in a busy wait. The message lists what each task waits for."""
+    """Raised when all tasks wait forever, one is busy-waiting, or the time limit is reached.
+
+    The message shows where each task is waiting.
+    """
 
 
 Stuck = DeadlockError  # the older name
@@ -47,11 +49,11 @@ Stuck = DeadlockError  # the older name
 
 @contextlib.contextmanager
 def steady_garbage() -> Iterator[None]:
-    """Collect garbage only after fixed numbers of turns of the loop, so that runs are reproducible.
+    """Collect garbage only after fixed numbers of loop iterations, so that runs are reproducible.
 
-    Finalizers schedule callbacks, and the time of Python's own collections depends on earlier work of the process.
-    Older objects are excluded, which makes the collection at each crash quick. Code that runs a loop several times
-    should keep this context open.
+    Finalizers schedule callbacks, and the timing of automatic collections depends on what the process did earlier.
+    Existing objects are frozen, which keeps the collection at each crash fast. If you run a loop several times, keep
+    this context open throughout.
     """
     enabled = gc.isenabled()
     frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
@@ -85,7 +87,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self, seed: int = 0, *, permute: bool = False, limit_s: float | None = None) -> None:
         self.seed = seed
         self.turns = 0
-        """Number of turns so far."""
+        """The number of loop iterations so far."""
         self._now = START_S
         self._limit_s = math.inf if limit_s is None else limit_s
         self._ends_at = START_S + self._limit_s
@@ -97,20 +99,20 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._rngs = 0
         self._order = self.rng("order") if permute else None
         self.next_task = itertools.count(1).__next__
-        """A number for a task."""
+        """Returns the next task number."""
         hashes = self.rng("hashes")
         self.next_hash: Callable[[], int] = (
             (lambda: hashes.getrandbits(60)) if permute else itertools.count(1).__next__
         )
-        """A hash for a task or future."""
+        """Returns the next hash for a task or future."""
         super().__init__()
 
     def rng(self, name: str) -> random.Random:
-        """A new random generator, which depends only on the seed and the name."""
+        """Return a new random generator that depends only on the seed and the name."""
         return random.Random(f"{self.seed}/{name}")
 
     def new_rng(self) -> random.Random:
-        """A new random generator, which depends on the number of earlier calls. rpcfw's clients use it."""
+        """Return the next in a reproducible sequence of random generators. rpcfw's clients use this."""
         self._rngs += 1
         return self.rng(f"asked for {self._rngs}")
 
@@ -131,12 +133,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return current_host()
 
     def time(self) -> float:
-        """Seconds on the current host's clock; true time outside of hosts."""
+        """Return the current host's time in seconds, or the global time outside any host."""
         host = HOST.get()
         return self._now if host is None else host.local(self._now)
 
     def global_time(self) -> float:
-        """True time in seconds, from `START_S` on."""
+        """Return the global virtual time in seconds, which is unaffected by clock drift and starts at 1000."""
         return self._now
 
     def call_later(
@@ -170,7 +172,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call at a true time, by default in a context without a host. Equal times keep their order."""
+        """Schedule a callback at a global time, by default outside any host. Equal times keep their order."""
         if self._closed:
             self._check_closed()
         if context is None:
@@ -190,17 +192,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._timers.clock_changed(host)
 
     def hold(self, host: SimHost) -> None:
-        """Run no code of a host until `release`. What becomes ready is kept in order."""
+        """Suspend a host's code until `release`. Callbacks that become ready are queued in order."""
         self._held.setdefault(host, [])
 
     def release(self, host: SimHost) -> None:
-        """Run code of a held host again, beginning with what has become ready."""
+        """Resume a suspended host, starting with its queued callbacks."""
         self._ready.extend(self._held.pop(host, ()))
 
     def bury(self, host: SimHost) -> list[asyncio.Handle]:
-        """Never run code of a host again, as after a loss of power. It must be `dead` already.
+        """Permanently stop running a host's code after a power loss. The host must already be `dead`.
 
-        Returns its handles: to release these may run code of the host.
+        Returns the host's handles. Releasing them may run its finalizers, so the caller must discard them.
         """
         self._buried = True
         return [*self._held.pop(host, ()), *self._timers.take(host)]
@@ -210,7 +212,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._timers.drop(host)
 
     def tasks(self, host: SimHost | None = None) -> list[asyncio.Task[Any]]:
-        """The tasks that have not ended, of one host or of all, in the order they were made."""
+        """Return the unfinished tasks of one host, or of all hosts, in creation order."""
         tasks = in_order(asyncio.all_tasks(self))
         hosts = ((task, getattr(task, "host", None)) for task in tasks)
         return [
@@ -225,7 +227,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """Call in the next turn."""
+        """Schedule a callback for the next loop iteration."""
         if self._debug or self._closed:
             return super().call_soon(callback, *args, context=context)
         handle = SimHandle(callback, args, self, context)
@@ -238,13 +240,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """As call_soon, from this thread only. Raises RealIOError in another one."""
+        """Schedule a callback like `call_soon`. Raises `RealIOError` if called from another thread."""
         if self._thread_id not in (None, threading.get_ident()):
-            raise RealIOError("a thread of its own", "use asyncio.to_thread, which the loop runs in line")
+            raise RealIOError("another thread", "use asyncio.to_thread, which the simulated loop runs inline")
         return self.call_soon(callback, *args, context=context)
 
     def run_forever(self) -> None:
-        """Run until `stop`. Blocking calls and real I/O raise RealIOError. Raises DeadlockError."""
+        """Run until `stop` is called.
+
+        Blocking calls and real I/O raise `RealIOError`, and a deadlock `DeadlockError`.
+        """
         with steady_garbage(), guarded():
             super().run_forever()
 
@@ -253,9 +258,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         ready = self._ready
         if not ready and not self._stopping:
             self._jump()
-        restless = turns - self._rested_at
-        if restless and not restless % _BUSY_TURNS:
-            self._go_on(restless)
+        busy_turns = turns - self._rested_at
+        if busy_turns and not busy_turns % _BUSY_TURNS:
+            self._handle_busy_loop(busy_turns)
         if not turns % _COLLECTED_EVERY[-1][0]:
             gc.collect(next(generation for every, generation in _COLLECTED_EVERY if not turns % every))
         timers = self._timers
@@ -286,18 +291,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _jump(self) -> None:
         due = self._timers.next_due()
         if due == math.inf:
-            raise self._deadlock("nothing is ready and there is no timer: nothing will ever happen")
+            raise self._deadlock("deadlock: nothing is ready and there is no timer")
         if due > self._ends_at:
             raise self._deadlock(f"the limit of {self._limit_s:g} s has passed")
         if due > self._now:
             self._now, self._rested_at = due, self.turns
 
-    def _go_on(self, turns: int) -> None:
-        """There was no wait in this number of turns."""
-        if turns >= _RESTLESS_TURNS:
-            raise self._deadlock(
-                f"there was something to do in {turns} turns on end: something is in a busy wait"
-            )
+    def _handle_busy_loop(self, turns: int) -> None:
+        """Advance the clock, or report a busy wait, after `turns` iterations without waiting."""
+        if turns >= _MAX_BUSY_TURNS:
+            raise self._deadlock(f"the loop ran {turns} iterations without waiting; a task is in a busy wait")
         self._now += _BUSY_S
 
     def _deadlock(self, why: str) -> DeadlockError:
@@ -308,7 +311,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         lines += [f"  {host.name} is held, {len(kept)} callbacks ready" for host, kept in self._held.items()]
         return DeadlockError("\n".join(lines))
 
-    # ------------------------------------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------------------------------------ shutdown
 
     def close(self) -> None:
         """Close the loop, which must not be running. Timers and ready callbacks are dropped."""
@@ -320,10 +323,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
             discard([], self._late)
 
     def _process_events(self, event_list: object) -> None:
-        """There are no events from outside."""
+        """Do nothing, since there are no real I/O events."""
 
     def _write_to_self(self) -> None:
-        """The loop never sleeps."""
+        """Do nothing, since the loop never sleeps."""
 
 
 def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:

@@ -1,6 +1,6 @@
-"""VirtualClock: runs tests in virtual time, where a sleep of an hour takes no time, and no timeout fires by accident.
+"""`VirtualClock`, which runs tests in virtual time: sleeps return immediately and timeouts are deterministic.
 
-It has no network and no hosts; for these use a `Simulation`.
+It has no network or hosts. Use a `Simulation` if you need those.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ T = TypeVar("T")
 
 
 class VirtualClock:
-    """Time that passes only while the code waits.
+    """Runs async code in virtual time, which only advances while all tasks are waiting.
+
+    Real I/O and blocking calls raise `RealIOError`.
 
     Args:
-        seed: of rpcfw's randomness on the loop, such as the jitter of retries.
+        seed: the seed for rpcfw's randomness on this loop, such as retry jitter.
     """
 
     def __init__(self, seed: int = 0) -> None:
@@ -31,10 +33,10 @@ class VirtualClock:
         return self.loop.global_time() - START_S
 
     def run(self, main: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine function in virtual time. May be called again, and the time continues.
+        """Run a coroutine function in virtual time and return its result. Time continues across calls.
 
         Raises:
-            DeadlockError: it waits for ever.
+            DeadlockError: if the function waits forever.
         """
         with steady_garbage():
             return self.loop.run_until_complete(main())

@@ -10,12 +10,12 @@ _SHOWN_FRAMES = 4
 
 
 def in_order(tasks: set[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
-    """Tasks in the order they were made; those that the loop has not made come last, by name."""
+    """Sort tasks in creation order. Tasks that the loop did not create come last, sorted by name."""
     return sorted(tasks, key=lambda task: (getattr(task, "number", float("inf")), task.get_name()))
 
 
 def waiting(task: asyncio.Task[Any]) -> str:
-    """One line on a task: its name, its host, and what it waits for, outermost call first."""
+    """Describe a task on one line: its name, its host, and its await stack, outermost call first."""
     host = getattr(task, "host", None)
     on = "" if host is None else f" on {host.name}"
     steps: list[str] = []

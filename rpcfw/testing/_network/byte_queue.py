@@ -8,10 +8,10 @@ Data = bytes | memoryview
 
 
 class ByteQueue:
-    """Bytes, first in, first out.
+    """A FIFO queue of bytes.
 
     Attributes:
-        size: how many.
+        size: the number of bytes in the queue.
     """
 
     __slots__ = ("_chunks", "size")
@@ -47,6 +47,6 @@ class ByteQueue:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def clear(self) -> None:
-        """Remove all."""
+        """Remove all bytes."""
         self._chunks.clear()
         self.size = 0

@@ -1,6 +1,6 @@
-"""The properties of a connection between two simulated hosts: latency, bandwidth, loss, duplicates and reordering.
+"""Network conditions between two simulated hosts: latency, bandwidth, loss, duplication and reordering.
 
-Only values; `Medium` applies them. Measured latencies of data centres and of the internet are about log-normal.
+`Medium` applies them. Latencies measured in data centres and on the internet are roughly log-normal.
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ class Delay(Protocol):
     """A distribution of delays."""
 
     def draw(self, rng: random.Random) -> float:
-        """One delay, in seconds, 0 or more."""
+        """Return a random, non-negative delay in seconds."""
         ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Latency:
-    """A log-normal latency: half of all trips take less than `median_s`, two thirds are within a factor of e**sigma of
-    it.
+    """A log-normal latency distribution.
+
+    Attributes:
+        median_s: the median latency in seconds.
+        sigma: the spread. About two thirds of the samples are within a factor of `e ** sigma` of the median.
 
     Raises:
-        ValueError: the median is not a time, or sigma is negative.
+        ValueError: if `median_s` is not positive and finite, or `sigma` is negative.
     """
 
     median_s: float
@@ -37,11 +40,11 @@ class Latency:
     def __post_init__(self) -> None:
         if not (0 < self.median_s < math.inf and 0 <= self.sigma < math.inf):
             raise ValueError(
-                f"{self} needs median_s above 0 and sigma of 0 or more; for no delay say latency_s=0.0"
+                f"{self} needs median_s above 0 and sigma of 0 or more; use latency_s=0.0 for no delay"
             )
 
     def draw(self, rng: random.Random) -> float:
-        """One delay, in seconds."""
+        """Return a random latency in seconds."""
         uniform = rng.random
         while True:  # like rng.lognormvariate, but faster: Kinderman and Monahan's ratio of uniforms
             first = uniform()
@@ -52,19 +55,19 @@ class Latency:
 
 
 def draw(delay: Delay | float, rng: random.Random) -> float:
-    """A delay in seconds, from a number or a distribution."""
+    """Return a delay in seconds from a constant or a distribution."""
     return delay if isinstance(delay, (int, float)) else delay.draw(rng)
 
 
 def check_probabilities(**values: float) -> None:
-    """Raise ValueError for what is not a probability."""
+    """Raise `ValueError` if a value is not between 0 and 1."""
     for name, value in values.items():
         if not 0 <= value <= 1:
-            raise ValueError(f"{name}={value!r} is a probability: give 0.0 to 1.0")
+            raise ValueError(f"{name}={value!r} must be a probability from 0.0 to 1.0")
 
 
 def check_delays(**values: Delay | float) -> None:
-    """Raise ValueError for numbers that are not a delay."""
+    """Raise `ValueError` if a number is negative or not finite."""
     for name, value in values.items():
         if isinstance(value, (int, float)) and not 0 <= value < math.inf:
             raise ValueError(f"{name}={value!r} must be seconds, 0 or more")
@@ -72,19 +75,24 @@ def check_delays(**values: Delay | float) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Conditions:
-    """The properties of one direction between two hosts.
+    """The network conditions in one direction between two simulated hosts.
 
     Attributes:
-        latency_s: of a trip: a number, or a distribution such as `Latency(0.020, sigma=0.3)`.
-        bandwidth_bytes_s: bytes per second, for all traffic in this direction; None for no limit.
-        loss: the probability that one segment of a link, or one datagram, is lost. A link sends it again later; resets
-            are never lost.
+        latency_s: the one-way latency, as a number or a distribution such as `Latency(0.020, sigma=0.3)`.
+        bandwidth_bytes_s: the bytes per second shared by all traffic in this direction, or None for no limit.
+        loss: the probability that a TCP segment or a datagram is lost. TCP retransmits lost segments, and resets are
+            never lost.
         duplicate: the probability that a datagram arrives twice.
-        reorder_s: a random additional delay of each datagram, up to this number of seconds.
-        segment_bytes: the most bytes in one segment of a link; with small segments partial reads are common.
+        reorder_s: the maximum random extra delay of a datagram, in seconds.
+        segment_bytes: the maximum size of a TCP segment. Small segments make partial reads common.
 
     Raises:
-        ValueError: a value is out of its range.
+        ValueError: if a value is out of range.
+
+    Example:
+        ```python
+        simulate(scenario, conditions=Conditions(latency_s=Latency(0.020), loss=0.01))
+        ```
     """
 
     latency_s: Delay | float = Latency(0.0005)
@@ -105,9 +113,9 @@ class Conditions:
             raise ValueError(f"segment_bytes={self.segment_bytes!r} must be 1 to 65536")
 
     def draw_latency(self, rng: random.Random) -> float:
-        """The delay of one trip, in seconds."""
+        """Return a random one-way latency in seconds."""
         return draw(self.latency_s, rng)
 
 
 LOOPBACK = Conditions(latency_s=0.000_02)
-"""From a host to itself, which no partition affects."""
+"""The conditions from a host to itself. Partitions do not affect them."""

@@ -1,7 +1,6 @@
-"""Simulated datagrams: the UDP of one host, and asyncio's datagram transport over it.
+"""Simulated UDP: the stack of one host, and an asyncio datagram transport on top of it.
 
-Each datagram is one parcel: it may be lost, arrive twice or overtake others. A receiver that is too slow loses the
-datagrams that do not fit into its buffer.
+A datagram can be lost, duplicated or reordered. Datagrams that do not fit into the receiver's buffer are dropped.
 """
 
 from __future__ import annotations
@@ -20,20 +19,20 @@ from rpcfw.testing._network.stack import source_address
 from rpcfw.testing._network.tcp import Address
 from rpcfw.transport import MAX_DATAGRAM_BYTES
 
-RECEIVE_BUFFER_BYTES = 212_992  # Linux's
+RECEIVE_BUFFER_BYTES = 212_992  # the Linux default
 
 
 class UdpStack:
-    """The UDP of one host."""
+    """The UDP stack of one host."""
 
     def __init__(
         self, medium: Medium, host: NetHost, stacks: dict[str, UdpStack], resolve: Callable[[str], str]
     ) -> None:
-        """Start with no port taken.
+        """Create a stack with no bound ports.
 
         Args:
-            stacks: the UDP of all hosts by name, to which datagrams are delivered.
-            resolve: returns the address of a name, or raises OSError.
+            stacks: the UDP stacks of all hosts, by name.
+            resolve: returns the address of a name, or raises `OSError`.
         """
         self.ports: Ports[SimDatagrams] = Ports()
         self.resolve = resolve
@@ -42,7 +41,7 @@ class UdpStack:
         self._stacks = stacks
 
     def power_off(self) -> list[object]:
-        """Lose and return every endpoint, without telling anybody."""
+        """Drop all endpoints without notifying them, and return them."""
         endpoints = self.ports.clear()
         for endpoint in endpoints:
             endpoint.vanish()
@@ -64,7 +63,7 @@ class UdpStack:
         self._medium.carry(Parcel(host, target[0], text, len(data), datagram=True), arrive)
 
     def receive(self, data: bytes, source: Address, target: Address) -> bool:
-        """Put a datagram into its receiver's buffer; False when nobody has the port."""
+        """Put a datagram into its receiver's buffer. Returns False if the port is not bound."""
         takers = [endpoint for endpoint in self.ports.find(*target) if endpoint.takes_from(source)]
         if not takers:
             return False
@@ -94,12 +93,12 @@ class SimDatagrams(asyncio.DatagramTransport):
         self._context = context
         self._remote = remote
         self._protocol: asyncio.DatagramProtocol | None = None
-        self._news: deque[tuple[bytes, Address] | Exception] = deque()
+        self._events: deque[tuple[bytes, Address] | Exception] = deque()
         self._bytes = 0
-        self._scheduled = self._told_made = self._closing = False
+        self._scheduled = self._connection_made_called = self._closing = False
 
     def bind(self, address: str, port: int, *, share: bool) -> None:
-        """Take the port. Raises OSError."""
+        """Bind to a port. Raises `OSError` if it is in use."""
         self.port = self._stack.ports.bind(address, port, self, share=share)
         if self._remote is not None and address == ANY_ADDRESS:
             address = source_address(self._stack._host, self._remote[0])
@@ -112,26 +111,26 @@ class SimDatagrams(asyncio.DatagramTransport):
         self._wake()
 
     def takes_from(self, source: Address) -> bool:
-        """Whether datagrams of that address are for this endpoint."""
+        """Return whether this endpoint accepts datagrams from `source`."""
         return self._remote is None or self._remote == source
 
     def put(self, data: bytes, source: Address) -> bool:
-        """A datagram came; False when there is no room for it."""
+        """Buffer an incoming datagram. Returns False if the buffer is full."""
         if self._bytes + len(data) > RECEIVE_BUFFER_BYTES:
             return False
         self._bytes += len(data)
-        self._news.append((data, source))
+        self._events.append((data, source))
         self._wake()
         return True
 
     def refused(self, target: Address) -> None:
-        """The remote host has answered that the port is closed."""
+        """Handle a "port unreachable" reply from the remote host."""
         if self._remote == target:
-            self._say(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
+            self._report_error(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
 
-    def _say(self, error: OSError) -> None:
+    def _report_error(self, error: OSError) -> None:
         """Report an error to the protocol."""
-        self._news.append(error)
+        self._events.append(error)
         self._wake()
 
     # ------------------------------------------------------------------------------------------- sending
@@ -149,22 +148,22 @@ class SimDatagrams(asyncio.DatagramTransport):
             try:
                 target = (self._stack.resolve(target[0]), target[1])
             except OSError as error:
-                self._say(error)
+                self._report_error(error)
                 return
         else:
             raise ValueError(f"cannot send to {addr!r}: this endpoint needs an address of (host, port)")
         owned = bytes(data)
         if len(owned) > MAX_DATAGRAM_BYTES:
-            self._say(OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE)))
+            self._report_error(OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE)))
         elif not self._closing:
             self._stack.send(self, owned, target)
 
     def get_write_buffer_size(self) -> int:
-        """0: the system takes every datagram at once."""
+        """Return 0, since datagrams are sent immediately."""
         return 0
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """The low and the high limit; never reached."""
+        """Return the low and high water marks, which are never reached."""
         return 0, 65_536
 
     # ----------------------------------------------------------------------------------------- receiving
@@ -180,8 +179,8 @@ class SimDatagrams(asyncio.DatagramTransport):
         if protocol is None:
             return
         try:
-            if not self._told_made:
-                self._told_made = True
+            if not self._connection_made_called:
+                self._connection_made_called = True
                 if not self.made.done():
                     self.made.set_result(None)
                 protocol.connection_made(self)
@@ -189,51 +188,51 @@ class SimDatagrams(asyncio.DatagramTransport):
                 self._protocol = None
                 protocol.connection_lost(None)
                 return
-            elif self._news:
-                self._tell(protocol, self._news.popleft())
+            elif self._events:
+                self._deliver(protocol, self._events.popleft())
         except Exception as error:
             told = {"message": "a datagram protocol failed", "exception": error, "transport": self}
             self._loop.call_exception_handler(told)
-        if self._news or self._closing:
+        if self._events or self._closing:
             self._wake()
 
-    def _tell(self, protocol: asyncio.DatagramProtocol, news: tuple[bytes, Address] | Exception) -> None:
-        if isinstance(news, Exception):
-            protocol.error_received(news)
+    def _deliver(self, protocol: asyncio.DatagramProtocol, event: tuple[bytes, Address] | Exception) -> None:
+        if isinstance(event, Exception):
+            protocol.error_received(event)
         else:
-            self._bytes -= len(news[0])
-            protocol.datagram_received(*news)
+            self._bytes -= len(event[0])
+            protocol.datagram_received(*event)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """Use another protocol from now on."""
         if not isinstance(protocol, asyncio.DatagramProtocol):
-            raise TypeError(f"{protocol!r} is no asyncio.DatagramProtocol")
+            raise TypeError(f"{protocol!r} is not an asyncio.DatagramProtocol")
         self._protocol = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """The protocol."""
+        """Return the current protocol."""
         if self._protocol is None:
-            raise RuntimeError("the endpoint is closed, and has no protocol any more")
+            raise RuntimeError("the endpoint is closed and has no protocol")
         return self._protocol
 
-    # ------------------------------------------------------------------------------------------- the end
+    # ------------------------------------------------------------------------------------------- closing
 
     def is_closing(self) -> bool:
-        """True from `close` on."""
+        """Return whether the transport is closing or closed."""
         return self._closing
 
     def close(self) -> None:
-        """Receive no more, then connection_lost(None)."""
+        """Stop receiving, and schedule `connection_lost(None)`."""
         if not self._closing:
             self._closing = True
             self._stack.ports.release(self.port, self)
-            self._news.clear()
+            self._events.clear()
             self._wake()
 
     def vanish(self) -> None:
-        """The host has lost its power: stop, without telling anybody."""
+        """Stop without notifying the protocol, after the host has lost power."""
         self._closing = True
 
     def abort(self) -> None:
-        """Close: there is nothing to drop."""
+        """Close the transport. There is no buffered data to discard."""
         self.close()

@@ -1,7 +1,7 @@
-"""SimLink: asyncio's stream transport over a simulated `TcpSocket`.
+"""`SimLink`, an asyncio stream transport over a simulated `TcpSocket`.
 
-The callbacks of a protocol run in the context of the code that opened or accepted the link. Only one is scheduled at a
-time, so that a random order of callbacks cannot mix them up. Losses and delays happen below.
+Protocol callbacks run in the context of the code that opened or accepted the connection. Only one is scheduled at a
+time, so shuffling the ready queue cannot reorder them. Lower layers simulate loss and delay.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _READ_BYTES = 262_144
 
 
 class SimLink(asyncio.Transport):
-    """One end of a link."""
+    """The transport for one end of a simulated TCP connection."""
 
     def __init__(
         self,
@@ -45,9 +45,9 @@ class SimLink(asyncio.Transport):
         self._buffer: deque[Data] = deque()
         self._buffered = 0
         self._high, self._low = _HIGH_WATER_BYTES, _HIGH_WATER_BYTES // 4
-        self._scheduled = self._told_made = False
+        self._scheduled = self._connection_made_called = False
         self._reading_paused = self._writing_paused = False
-        self._eof_wanted = self._eof_told = False
+        self._eof_wanted = self._eof_delivered = False
         self._closing = self._ended = False
         self._error: Exception | None = None
         socket.changed = self._wake
@@ -63,19 +63,19 @@ class SimLink(asyncio.Transport):
         self._protocol = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """The protocol."""
+        """Return the current protocol."""
         if self._protocol is None:
-            raise RuntimeError("the link is lost, and has no protocol any more")
+            raise RuntimeError("the connection is closed and has no protocol")
         return self._protocol
 
     # ------------------------------------------------------------------------------------------- writing
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Queue bytes; others than `bytes` are copied."""
+        """Queue data for sending. Anything other than `bytes` is copied."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise TypeError(f"data must be bytes, bytearray or memoryview, not {type(data).__name__}")
         if self._eof_wanted:
-            raise RuntimeError("write() after write_eof(): nothing can follow the end")
+            raise RuntimeError("cannot call write() after write_eof()")
         owned = data if isinstance(data, bytes) else memoryview(data).tobytes()
         if self._closing or not owned:
             return
@@ -88,32 +88,32 @@ class SimLink(asyncio.Transport):
         self._buffer.append(owned)
         self._buffered += len(owned)
         self._drain()
-        self._look_at_limit()
+        self._maybe_pause_writing()
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Queue several, joined."""
+        """Join several buffers and queue them for sending."""
         self.write(b"".join(list_of_data))
 
     def write_eof(self) -> None:
-        """End the sending side after what was written, and continue reading."""
+        """Close the write side after the buffered data is sent. Reading continues."""
         if not self._closing and not self._eof_wanted:
             self._eof_wanted = True
             self._drain()
 
     def can_write_eof(self) -> bool:
-        """True."""
+        """Return True, since TCP supports half-closing."""
         return True
 
     def get_write_buffer_size(self) -> int:
-        """Bytes that the simulated system has not taken yet."""
+        """Return the number of bytes not yet passed to the simulated socket."""
         return self._buffered
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """The low and the high limit."""
+        """Return the low and high water marks."""
         return self._low, self._high
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the limits; defaults are those of asyncio."""
+        """Set the water marks, with the same defaults as asyncio."""
         if high is None:
             high = _HIGH_WATER_BYTES if low is None else 4 * low
         if low is None:
@@ -121,15 +121,15 @@ class SimLink(asyncio.Transport):
         if not high >= low >= 0:
             raise ValueError(f"high={high} must be at least low={low}, and both 0 or more")
         self._high, self._low = high, low
-        self._look_at_limit()
+        self._maybe_pause_writing()
 
-    def _look_at_limit(self) -> None:
+    def _maybe_pause_writing(self) -> None:
         if self._buffered > self._high and not self._writing_paused and self._protocol is not None:
             self._writing_paused = True
-            self._tell(self._protocol.pause_writing)
+            self._call_protocol(self._protocol.pause_writing)
 
     def _drain(self) -> None:
-        """Pass on to the socket what it has room for, and the end after that."""
+        """Move as much buffered data as fits into the socket, followed by a pending EOF."""
         while self._buffer and (room := self._socket.room):
             chunk = self._buffer.popleft()
             if len(chunk) > room:
@@ -149,16 +149,16 @@ class SimLink(asyncio.Transport):
         self._reading_paused = True
 
     def resume_reading(self) -> None:
-        """Continue after `pause_reading`."""
+        """Resume calling `data_received`."""
         self._reading_paused = False
         self._wake()
 
     def is_reading(self) -> bool:
-        """True unless paused or closing."""
+        """Return whether the transport is neither paused nor closing."""
         return not self._reading_paused and not self._closing
 
     def _read(self) -> None:
-        """Deliver the result of one read, or the end."""
+        """Deliver the next data, error or EOF to the protocol."""
         if self._socket.readable:
             try:
                 self._deliver()
@@ -166,8 +166,8 @@ class SimLink(asyncio.Transport):
                 self._fail(error, "the protocol of a simulated link failed on its data")
         elif self._socket.broken is not None:
             self._end(self._socket.broken)
-        elif self._socket.at_end and not self._eof_told:
-            self._eof_told = True
+        elif self._socket.at_end and not self._eof_delivered:
+            self._eof_delivered = True
             try:
                 stays = isinstance(self._protocol, _READERS) and self._protocol.eof_received()
             except Exception as error:
@@ -189,7 +189,7 @@ class SimLink(asyncio.Transport):
             if isinstance(protocol, asyncio.Protocol):
                 protocol.data_received(buffer.tobytes())
 
-    # ---------------------------------------------------------------------------------------- what to do
+    # ---------------------------------------------------------------------------------------- scheduling
 
     def _wake(self) -> None:
         """Schedule `_turn`. Called from any context."""
@@ -198,27 +198,27 @@ class SimLink(asyncio.Transport):
             self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        """Make the next callback."""
+        """Run the next protocol callback."""
         self._scheduled = False
-        if not self._told_made:
+        if not self._connection_made_called:
             self._make()
         elif self._ended:
-            self._say_lost()
+            self._call_connection_lost()
             return
         else:
             if self._buffer or self._closing or self._writing_paused or self._eof_wanted:
                 self._write_on()
             if self.is_reading():
                 self._read()
-        if self._ended or (self.is_reading() and self._has_news()):
+        if self._ended or (self.is_reading() and self._has_events()):
             self._wake()
 
-    def _has_news(self) -> bool:
+    def _has_events(self) -> bool:
         socket = self._socket
-        return bool(socket.readable or socket.broken or (socket.at_end and not self._eof_told))
+        return bool(socket.readable or socket.broken or (socket.at_end and not self._eof_delivered))
 
     def _make(self) -> None:
-        self._told_made = True
+        self._connection_made_called = True
         if self._protocol is not None:
             try:
                 self._protocol.connection_made(self)
@@ -235,31 +235,31 @@ class SimLink(asyncio.Transport):
         self._drain()
         if self._writing_paused and self._buffered <= self._low and self._protocol is not None:
             self._writing_paused = False
-            self._tell(self._protocol.resume_writing)
+            self._call_protocol(self._protocol.resume_writing)
         if self._closing and not self._buffer:
             self._end(None)
 
-    def _tell(self, callback: Callable[[], None]) -> None:
+    def _call_protocol(self, callback: Callable[[], None]) -> None:
         try:
             callback()
         except Exception as error:
             self._report(error, f"{callback.__name__}() of a simulated link failed")
 
-    # ------------------------------------------------------------------------------------------- the end
+    # ------------------------------------------------------------------------------------------- closing
 
     def is_closing(self) -> bool:
-        """True from `close` or `abort` on, or when the link is lost."""
+        """Return whether the transport is closing or closed."""
         return self._closing
 
     def close(self) -> None:
-        """Read no more, deliver what was written, then connection_lost(None)."""
+        """Stop reading, flush the buffered data, and then call `connection_lost(None)`."""
         if not self._closing:
             self._closing = True
             if not self._buffer:
                 self._end(None)
 
     def abort(self) -> None:
-        """Drop what was written; the peer sees a reset."""
+        """Discard the buffered data and reset the connection."""
         self._socket.reset()
         self._end(None)
 
@@ -278,7 +278,7 @@ class SimLink(asyncio.Transport):
         self._socket.close()
         self._wake()
 
-    def _say_lost(self) -> None:
+    def _call_connection_lost(self) -> None:
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             try:

@@ -1,6 +1,6 @@
-"""A simulated listener: asyncio's server object over the TCP of one host.
+"""An asyncio server on the simulated TCP stack of one host.
 
-It makes a protocol and a `SimLink` for each connection, in the context of the code that began to listen.
+It creates a protocol and a `SimLink` for each connection, in the context of the code that started the server.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from rpcfw.testing._network.tcp import Address, TcpSocket
 
 
 class ListeningSocket:
-    """The name of a socket, for code that asks for a server's sockets."""
+    """A stand-in for a listening socket, returned by `SimServer.sockets`."""
 
     family = sockets.AF_INET
     type = sockets.SOCK_STREAM
@@ -26,16 +26,16 @@ class ListeningSocket:
         self._name = name
 
     def getsockname(self) -> Address:
-        """Address and port."""
+        """Return the address and port."""
         return self._name
 
     def fileno(self) -> int:
-        """-1: there is no descriptor."""
+        """Return -1, since there is no file descriptor."""
         return -1
 
 
 class SimServer(asyncio.AbstractServer):
-    """Accepts links at one or several addresses of a host."""
+    """Accepts connections on one or more addresses of a host."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class SimServer(asyncio.AbstractServer):
         self._waiters: list[asyncio.Future[None]] = []
 
     def bind(self, addresses: Sequence[str], port: int, *, share: bool) -> None:
-        """Bind to the addresses, all with the same port if it is 0. Raises OSError, after giving all of them back."""
+        """Bind all addresses to one port, or to a free one if `port` is 0. On `OSError`, all are released."""
         try:
             for address in addresses:
                 port = self._stack.ports.bind(address, port, self._accept, share=share)
@@ -64,25 +64,25 @@ class SimServer(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> tuple[ListeningSocket, ...]:
-        """One for each address, with the actual port; empty after `close`."""
+        """One socket per bound address, with the actual port. Empty after `close`."""
         return () if self._closed else tuple(ListeningSocket(name) for name, _ in self._names)
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
-        """The loop it lives on."""
+        """Return the server's event loop."""
         return self._loop
 
     def is_serving(self) -> bool:
-        """True while it accepts links."""
+        """Return whether the server is accepting connections."""
         return self._serving
 
     async def start_serving(self) -> None:
-        """Accept links."""
+        """Start accepting connections."""
         if self._closed:
             raise RuntimeError("the server is closed; create another one")
         self._serving = True
 
     async def serve_forever(self) -> None:
-        """Accept links until this is cancelled, then close."""
+        """Accept connections until cancelled, then close the server."""
         await self.start_serving()
         try:
             await self._loop.create_future()
@@ -90,46 +90,46 @@ class SimServer(asyncio.AbstractServer):
             self.close()
 
     def close(self) -> None:
-        """Stop listening. Links that were accepted stay open."""
+        """Stop listening. Accepted connections stay open."""
         if self._closed:
             return
         self._closed, self._serving = True, False
         for (_, port), _ in self._names:
             self._stack.ports.release(port, self._accept)
-        self._look_for_end()
+        self._wake_if_closed()
 
     def close_clients(self) -> None:
-        """Close every link that was accepted."""
+        """Close all accepted connections."""
         for link in list(self._links.values()):
             link.close()
 
     def abort_clients(self) -> None:
-        """Reset every link that was accepted."""
+        """Reset all accepted connections."""
         for link in list(self._links.values()):
             link.abort()
 
     async def wait_closed(self) -> None:
-        """Wait until it is closed and the links it accepted are gone, as asyncio does from 3.12 on."""
+        """Wait until the server and all accepted connections are closed, as asyncio does since Python 3.12."""
         if not self._closed or self._links:
             waiter = self._loop.create_future()
             self._waiters.append(waiter)
             await waiter
 
     def _accept(self, socket: TcpSocket) -> None:
-        """A connection was opened. This runs in the network's context, where no code of the process may run."""
+        """Handle a new connection. This runs in the network's context, so it must not call the host's code."""
         socket.changed = lambda: None
         context = self._context.copy()
-        self._loop.call_soon(self._welcome, socket, context, context=context)
+        self._loop.call_soon(self._create_link, socket, context, context=context)
 
-    def _welcome(self, socket: TcpSocket, context: Context) -> None:
+    def _create_link(self, socket: TcpSocket, context: Context) -> None:
         if self._closed or not self._serving:
             socket.reset()
             return
         try:
             protocol = self._protocol_factory()
         except Exception as error:
-            told = {"message": "the protocol factory of a simulated server failed", "exception": error}
-            self._loop.call_exception_handler(told)
+            details = {"message": "the protocol factory of a simulated server failed", "exception": error}
+            self._loop.call_exception_handler(details)
             socket.reset()
             return
         link = SimLink(self._loop, socket, protocol, context, self._forget)
@@ -137,9 +137,9 @@ class SimServer(asyncio.AbstractServer):
 
     def _forget(self, link: SimLink) -> None:
         self._links.pop(id(link), None)
-        self._look_for_end()
+        self._wake_if_closed()
 
-    def _look_for_end(self) -> None:
+    def _wake_if_closed(self) -> None:
         if self._closed and not self._links:
             waiters, self._waiters = self._waiters, []
             for waiter in waiters:

@@ -1,7 +1,7 @@
-"""Medium: the lowest layer of the simulated network. It decides when a parcel arrives, or whether it is lost.
+"""The lowest layer of the simulated network. It decides when a packet (`Parcel`) arrives, or whether it is lost.
 
-It knows hosts, the conditions between them, and parcels. Ports, links and the content of parcels are in the layers
-above. Times are true time, without the drift of any host.
+It only deals with hosts, the conditions between them, and packets. Ports, connections and payloads are in the layers
+above. All times are global, unaffected by clock drift.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_QUEUE_S = 1.0
 
 
 class Recorder(Protocol):
-    """Is told of events. `rpcfw.testing._loop.trace.Trace` is one."""
+    """Receives network events. `rpcfw.testing._loop.trace.Trace` implements this."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
         """Record an event at a host, or in the whole network when `host` is empty."""
@@ -38,13 +38,13 @@ class NoTrace:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class NetHost:
-    """One host as the network sees it.
+    """A host on the simulated network.
 
     Attributes:
-        name: what `getaddrinfo` resolves.
-        address: 10.0.0.1 and so on; 127.0.0.1 is each host itself.
-        alive: False while its power is off; parcels to it are then lost.
-        slowness: factor for the time of all trips from and to it.
+        name: the name that `getaddrinfo` resolves.
+        address: an address such as 10.0.0.1. Each host also reaches itself at 127.0.0.1.
+        alive: whether the host has power. Packets to a host without power are lost.
+        slowness: a factor applied to the latency of all packets from and to the host.
     """
 
     name: str
@@ -55,16 +55,16 @@ class NetHost:
 
 @dataclasses.dataclass(slots=True)
 class Parcel:
-    """A unit that is sent from a host to an address.
+    """A packet sent from a host to an address.
 
     Attributes:
-        text: for the trace. A parcel without a text is a bare acknowledgement: it is not recorded, and uses no
+        text: the description for the trace. It is empty for a bare acknowledgement, which is not recorded and uses no
             bandwidth.
-        size: in bytes, without headers.
-        not_before: the earliest arrival, which keeps the segments of a link in order.
-        datagram: it may also arrive twice or late, or find a full queue.
-        certain: it is never lost at random. Resets are not, since nobody would send them again. For half-open links use
-            `Network.cut` and `Network.partition`.
+        size: the size in bytes, without headers.
+        not_before: the earliest arrival time, which keeps TCP segments in order.
+        datagram: whether the packet can also be duplicated, reordered or dropped by a full queue.
+        certain: whether the packet is exempt from random loss. Resets are, because they are never retransmitted. Use
+            `Network.cut` or `Network.partition` to create half-open connections.
     """
 
     source: NetHost
@@ -78,7 +78,7 @@ class Parcel:
 
 @dataclasses.dataclass(slots=True)
 class Trip:
-    """When a parcel leaves its host, and when it would arrive; true time in seconds."""
+    """The departure and arrival times of a packet, in seconds of global time."""
 
     departs: float
     arrives: float
@@ -107,19 +107,19 @@ class Medium:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._call_at: Callable[..., asyncio.TimerHandle]
         self.now: Callable[[], float] = self._first_now
-        """True time in seconds."""
+        """Returns the global time in seconds."""
 
     # --------------------------------------------------------------------------------------------- hosts
 
     def add(self, name: str) -> NetHost:
-        """A new host with the next address."""
+        """Create a host with the next free address."""
         number = len(self.hosts) + 1
         host = NetHost(name, f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}")
         self.hosts[name] = self._by_address[host.address] = host
         return host
 
     def at(self, source: NetHost, address: str) -> NetHost | None:
-        """The host of an address as seen by `source`; None if there is none."""
+        """Return the host that `source` reaches at an address, or None."""
         return source if address.startswith("127.") else self._by_address.get(address)
 
     def set_way(self, source: str, target: str, conditions: Conditions) -> None:
@@ -127,7 +127,7 @@ class Medium:
         self._conditions[source, target] = conditions
 
     def way(self, source: NetHost, target: NetHost | None) -> Conditions:
-        """The conditions from one host to another."""
+        """Return the conditions from one host to another."""
         if target is None:
             return self.default
         usual = LOOPBACK if source is target else self.default
@@ -163,17 +163,17 @@ class Medium:
         return self.now()
 
     def later(self, delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        """Call back after a while of true time, in a context without any host."""
+        """Schedule a callback after a delay in global time, outside any host."""
         return self.at_time(self.now() + delay_s, callback, *args)
 
     def at_time(self, when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        """Call back at a true time, in a context without any host."""
+        """Schedule a callback at a global time, outside any host."""
         if self._loop is None:
             self._settle()
         return self._call_at(when_s, callback, *args)
 
     def soon(self, callback: Callable[[], object]) -> None:
-        """Call back in the loop's next turn, in a context without any host."""
+        """Schedule a callback for the next loop iteration, outside any host."""
         self.loop.call_soon(callback, context=Context())
 
     # --------------------------------------------------------------------------------------------- trips
@@ -212,7 +212,7 @@ class Medium:
         return Trip(departs, arrives)
 
     def _depart(self, parcel: Parcel, target: NetHost, bytes_s: float, slowness: float) -> float:
-        """When the parcel's last byte leaves its host; `math.inf` when the queue is full."""
+        """Return the time at which the packet's last byte leaves its host, or `math.inf` if the queue is full."""
         now = self.now()
         way = parcel.source.name, target.name
         begins = max(now, self._free_at.get(way, now))

@@ -1,8 +1,8 @@
-"""Network: the hosts of the simulated network, its faults, and the network methods of the loop.
+"""The simulated network: its hosts, its faults, and the event loop's network methods.
 
-It lies below the event loop, so that all code for asyncio (rpcfw's transports, asyncio's streams, other libraries) runs
-on it unchanged, with the host names of the simulation. After FoundationDB's simulated network (Zhou et al., SIGMOD
-2021) and madsim. Nothing here opens a real socket or asks a real resolver.
+It sits below the event loop, so any asyncio code (rpcfw's transports, asyncio streams, other libraries) runs on it
+unchanged, using simulated host names. It never opens a real socket or uses a real resolver. Modelled on FoundationDB's
+simulated network (Zhou et al., SIGMOD 2021) and on madsim.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ Group = str | Iterable[str]
 
 
 class Network:
-    """Hosts and the connections between them. It belongs to the loop that is running when it is first used.
+    """A simulated network of hosts. It is bound to the event loop that is running when it is first used.
 
     Args:
-        rng: source of all randomness: losses, delays, duplicates.
-        trace: records every message (as send, receive or lost) and every fault, but no bare acknowledgements.
-        default: the conditions between hosts for which `set` was not called.
+        rng: the random generator for losses, delays and duplicates.
+        trace: records every fault and every message except bare acknowledgements.
+        default: the conditions between hosts, unless overridden with `set`.
     """
 
     def __init__(
@@ -52,11 +52,11 @@ class Network:
     # --------------------------------------------------------------------------------------------- hosts
 
     def host(self, name: str) -> NetHost:
-        """The host of that name, which is created at the first call."""
+        """Return the host with this name, creating it if necessary."""
         host = self._medium.hosts.get(name)
         if host is None:
             if not name or name == "localhost" or is_address(name):
-                raise ValueError(f"{name!r} cannot name a simulated host; choose a word, such as 'orders'")
+                raise ValueError(f"{name!r} is not a valid simulated host name; use a name such as 'orders'")
             host = self._medium.add(name)
             self._tcp[name] = TcpStack(self._medium, host, self._tcp)
             self._udp[name] = UdpStack(self._medium, host, self._udp, self._resolver.resolve)
@@ -68,10 +68,10 @@ class Network:
         return tuple(self._medium.hosts.values())
 
     def open_ends(self) -> int:
-        """Ends of links that hosts still keep, including those that their process has closed."""
+        """Return the number of TCP sockets on all hosts, including closed ones that are still lingering."""
         return sum(len(stack.sockets) for stack in self._tcp.values())
 
-    # -------------------------------------------------------------------------------------- ways and faults
+    # -------------------------------------------------------------------------------------- conditions and faults
 
     @property
     def default(self) -> Conditions:
@@ -83,13 +83,16 @@ class Network:
         self._medium.default = conditions
 
     def set(self, a: str, b: str, conditions: Conditions, both: bool = True) -> None:
-        """Set the conditions from one host to another, and by default also back."""
+        """Set the conditions from host `a` to host `b`, and in the reverse direction unless `both` is false."""
         self._medium.set_way(self.host(a).name, self.host(b).name, conditions)
         if both:
             self._medium.set_way(b, a, conditions)
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool = False) -> None:
-        """Lose all messages from one group to the other, by default also back, including those in transit."""
+        """Drop all messages between two groups, including those in transit.
+
+        `one_way` only blocks those from `group_a`.
+        """
         some, others = _names(group_a), _names(group_b)
         for a in some:
             for b in others:
@@ -100,7 +103,7 @@ class Network:
         self._trace.record("partition", "", f"{' '.join(some)} {arrow} {' '.join(others)}")
 
     def heal(self, group_a: Group = (), group_b: Group = ()) -> None:
-        """End the partition between two groups, both ways, or all of them. Links send again what was lost meanwhile."""
+        """End the partition between two groups, or all partitions by default. TCP then retransmits lost data."""
         some, others = _names(group_a), _names(group_b)
         if not some and not others:
             self._medium.unblock()
@@ -113,23 +116,23 @@ class Network:
         self._trace.record("heal", "", f"{' '.join(some)} <-> {' '.join(others)}")
 
     def cut(self, host: str) -> list[object]:
-        """Cut a host's power: its links, listeners and ports vanish, and no peer is told.
+        """Cut a host's power. Its connections, listeners and ports disappear without notifying any peer.
 
-        Returns the objects that used them: to release these may run code of the host.
+        Returns the objects that used them. Releasing these may run the host's finalizers.
         """
         cut = self.host(host)
         cut.alive = False
-        told = [*self._tcp[host].power_off(), *self._udp[host].power_off()]
+        owners = [*self._tcp[host].power_off(), *self._udp[host].power_off()]
         self._trace.record("cut", host)
-        return told
+        return owners
 
     def restore(self, host: str) -> None:
-        """Give a host its power back. Peers of its old links get a reset."""
+        """Restore a host's power. Peers of its old connections receive a reset."""
         self.host(host).alive = True
         self._trace.record("restore", host)
 
     def lossy(self, probability: float) -> None:
-        """Lose additional messages between all hosts with this probability; 0 is normal."""
+        """Drop additional messages between all hosts with this probability. Pass 0 to stop."""
         if not 0 <= probability <= 1:
             raise ValueError(f"probability={probability!r} must be 0.0 to 1.0")
         self._medium.extra_loss = probability
@@ -138,9 +141,9 @@ class Network:
         )
 
     def slow(self, host: str, factor: float) -> None:
-        """Make all trips from and to a host longer by this factor; 1 is normal."""
+        """Multiply the latency from and to a host by a factor, where 1 is normal."""
         if not factor > 0:
-            raise ValueError(f"factor={factor!r} must be above 0; 1 is as before, 10 is ten times as slow")
+            raise ValueError(f"factor={factor!r} must be above 0; 1 is normal and 10 is ten times slower")
         self.host(host).slowness = factor
         self._trace.record("heal" if factor == 1 else "slow", host, f"{factor:g} times the usual latency")
 
@@ -149,18 +152,18 @@ class Network:
     def getaddrinfo(
         self, host: str | bytes | None, port: str | int | None, /, **options: Any
     ) -> list[AddressInfo]:
-        """Like the standard function, for hosts of this network. Options: family, type, proto, flags.
+        """Resolve a simulated host like `socket.getaddrinfo`. Supports `family`, `type`, `proto` and `flags`.
 
         Raises:
-            socket.gaierror: there is no such host.
+            socket.gaierror: if the host does not exist.
         """
         return self._resolver.getaddrinfo(host, port, **options)
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """The name of an address, or the address if it has none or with NI_NUMERICHOST."""
+        """Return the host name and port of an address. The address is kept if it has no name or with NI_NUMERICHOST."""
         return self._resolver.getnameinfo(sockaddr, flags)
 
-    # ------------------------------------------------------------------------------- what the loop asks for
+    # ------------------------------------------------------------------------------- event loop methods
 
     async def create_connection(
         self,
@@ -171,11 +174,11 @@ class Network:
         /,
         **options: Any,
     ) -> tuple[SimLink, P]:
-        """Like the loop's method, for a link from `host_name`. Options without a meaning here are ignored.
+        """Open a connection from `host_name`, like `loop.create_connection`. Irrelevant options are ignored.
 
         Raises:
-            OSError: refused, no answer, or no such host.
-            NotImplementedError: an option asks for a real socket or for TLS.
+            OSError: if the connection is refused or times out, or the host does not exist.
+            NotImplementedError: if an option requires a real socket or TLS.
         """
         _refuse(options, "create_connection")
         check_family(options)
@@ -207,11 +210,11 @@ class Network:
         /,
         **options: Any,
     ) -> SimServer:
-        """Like the loop's method, for a listener on `host_name`. The backlog is unlimited.
+        """Listen on `host_name`, like `loop.create_server`. The backlog is unlimited.
 
         Raises:
-            OSError: the port is in use, or the address is not one of that host.
-            NotImplementedError: an option asks for a real socket or for TLS.
+            OSError: if the port is in use or the address does not belong to the host.
+            NotImplementedError: if an option requires a real socket or TLS.
         """
         _refuse(options, "create_server")
         check_family(options)
@@ -232,8 +235,11 @@ class Network:
         /,
         **options: Any,
     ) -> tuple[SimDatagrams, D]:
-        """Like the loop's method, for an endpoint on `host_name`. Raises OSError and NotImplementedError like the
-        others.
+        """Open a UDP endpoint on `host_name`, like `loop.create_datagram_endpoint`.
+
+        Raises:
+            OSError: if an address cannot be resolved or bound.
+            NotImplementedError: if an option requires a real socket or TLS.
         """
         _refuse(options, "create_datagram_endpoint")
         check_family(options)
@@ -257,7 +263,7 @@ class Network:
         return endpoint, protocol
 
     def _own_address(self, host_name: str, name: str | None) -> str:
-        """The address that a name has for the host itself."""
+        """Resolve a name to an address that the host can bind to."""
         own = self.host(host_name)
         if not own.alive:
             raise OSError(errno.ENETDOWN, f"the simulated host {host_name!r} is down")
@@ -270,14 +276,14 @@ class Network:
 
 
 async def _opened(loop: asyncio.AbstractEventLoop, tcp: TcpSocket) -> None:
-    """Wait until a connection is open. Raises OSError when it is refused, or nobody answers."""
+    """Wait until a connection is open. Raises `OSError` if it is refused or times out."""
     waiter = loop.create_future()
 
-    def look() -> None:
+    def check() -> None:
         if not waiter.done() and (tcp.open or tcp.broken is not None):
             waiter.set_result(None)
 
-    tcp.changed = look
+    tcp.changed = check
     await waiter
     if tcp.broken is not None:
         raise tcp.broken

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 ANY_ADDRESS = "0.0.0.0"
-_FIRST_FREE, _LAST_FREE = 32_768, 60_999  # Linux's
+_FIRST_FREE, _LAST_FREE = 32_768, 60_999  # the Linux ephemeral port range
 
 
 class Ports(Generic[T]):
@@ -20,7 +20,7 @@ class Ports(Generic[T]):
         self._next = _FIRST_FREE
 
     def bind(self, address: str, port: int, owner: T, *, share: bool = False) -> int:
-        """Take a port, or any free one for 0, and return it. Raises OSError EADDRINUSE."""
+        """Bind a port, or any free one if `port` is 0, and return it. Raises `OSError` (EADDRINUSE) on a conflict."""
         if port == 0:
             port = self.free_port()
         for other, _, shared in self._owners.get(port, ()):
@@ -30,16 +30,18 @@ class Ports(Generic[T]):
         return port
 
     def free_port(self, fits: Callable[[int], bool] = lambda port: True) -> int:
-        """The next free port. Raises OSError if there is none."""
+        """Return the next free port. Raises `OSError` if there is none."""
         for _ in range(_FIRST_FREE, _LAST_FREE + 1):
             port = self._next
             self._next = _FIRST_FREE if port == _LAST_FREE else port + 1
             if port not in self._owners and fits(port):
                 return port
-        raise OSError(errno.EADDRNOTAVAIL, "every port of the simulated host is in use: close some links")
+        raise OSError(
+            errno.EADDRNOTAVAIL, "every port of the simulated host is in use; close some connections"
+        )
 
     def release(self, port: int, owner: T) -> None:
-        """Give a port back. May be called again."""
+        """Release a port. This is safe to call more than once."""
         left = [entry for entry in self._owners.get(port, ()) if entry[1] != owner]
         if left:
             self._owners[port] = left
@@ -47,7 +49,7 @@ class Ports(Generic[T]):
             self._owners.pop(port, None)
 
     def find(self, address: str, port: int) -> list[T]:
-        """The owners of an address and port: those bound to this address, or else to any address."""
+        """Return the owners bound to this address and port, falling back to those bound to the wildcard address."""
         entries = self._owners.get(port, ())
         exact = [owner for bound, owner, _ in entries if bound == address]
         return exact or [owner for bound, owner, _ in entries if bound == ANY_ADDRESS]

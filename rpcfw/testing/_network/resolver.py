@@ -25,10 +25,10 @@ class Resolver:
         self._medium = medium
 
     def resolve(self, host: str | bytes | None, *, passive: bool = False) -> str:
-        """The address of a name. Raises socket.gaierror.
+        """Return the address of a name. Raises `socket.gaierror` if it is unknown.
 
         Args:
-            passive: for a listener: without a name it is every address of the host, and not its loopback.
+            passive: resolve for a listener, where an empty name means the wildcard address instead of loopback.
         """
         name = host.decode("idna") if isinstance(host, bytes) else host
         if not name:
@@ -47,7 +47,7 @@ class Resolver:
     def getaddrinfo(
         self, host: str | bytes | None, port: str | int | None, /, **options: Any
     ) -> list[AddressInfo]:
-        """Like the standard function. Options: family, type, proto, flags. Raises socket.gaierror."""
+        """Resolve a name like `socket.getaddrinfo`. Supports `family`, `type`, `proto` and `flags`."""
         check_family(options)
         address = self.resolve(host, passive=bool(options.get("flags", 0) & socket.AI_PASSIVE))
         name = address, port_number(port)
@@ -63,7 +63,7 @@ class Resolver:
         ]
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """The name of an address, or the address if it has none or with NI_NUMERICHOST."""
+        """Return the host name and port of an address. The address is kept if it has no name or with NI_NUMERICHOST."""
         address, port = str(sockaddr[0]), str(sockaddr[1])
         if flags & socket.NI_NUMERICHOST:
             return address, port
@@ -78,7 +78,7 @@ def check_family(options: dict[str, Any]) -> None:
 
 
 def port_number(port: str | int | None) -> int:
-    """A port as a number. Raises ValueError and OverflowError."""
+    """Convert a port to an integer. Raises `ValueError` or `OverflowError` if it is invalid."""
     number = int(port or 0)
     if not 0 <= number <= 65_535:
         raise OverflowError(f"port {number} must be 0 to 65535")
@@ -86,7 +86,7 @@ def port_number(port: str | int | None) -> int:
 
 
 def is_address(name: str) -> bool:
-    """Whether this is an address of any family, and not a name."""
+    """Return whether the string is an IPv4 or IPv6 address."""
     try:
         ipaddress.ip_address(name)
     except ValueError:

@@ -1,4 +1,4 @@
-"""The segments of simulated TCP connections, and the protocol of what sends them. After RFC 9293."""
+"""The segments of simulated TCP connections, and the interface that sends them (RFC 9293)."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from rpcfw.testing._network.medium import Medium
 
 @dataclasses.dataclass(slots=True)
 class Segment:
-    """The content of one parcel.
+    """A TCP segment.
 
     Attributes:
-        number: of its first byte; the beginning (SYN) and the end (FIN) take one number each.
-        ack: the number expected next from the receiver of this segment.
-        window: how many numbers from `ack` on its receiver may send.
-        probe: asks for an acknowledgement, and has no data.
+        number: the sequence number of the first byte. SYN and FIN each use one number.
+        ack: the next sequence number that the sender expects.
+        window: how many sequence numbers the receiver may send, starting at `ack`.
+        probe: whether this is an empty segment that requests an acknowledgement.
     """
 
     number: int
@@ -48,12 +48,12 @@ class Wire(Protocol):
 
     @property
     def segment_bytes(self) -> int:
-        """The most data in one segment."""
+        """The maximum payload of one segment."""
         ...
 
     def send(self, segment: Segment, text: str) -> float:
-        """Send a segment to the peer; returns when it has left the host."""
+        """Send a segment to the peer, and return the time at which it leaves the host."""
         ...
 
     def forget(self) -> None:
-        """The connection is over: further segments of it are answered with a reset."""
+        """Remove the connection, so that further segments are answered with a reset."""

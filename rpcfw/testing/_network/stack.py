@@ -19,10 +19,10 @@ LOOPBACK_ADDRESS = "127.0.0.1"
 
 
 class TcpStack:
-    """The TCP of one host."""
+    """The TCP stack of one host."""
 
     def __init__(self, medium: Medium, host: NetHost, stacks: dict[str, TcpStack]) -> None:
-        """Args: stacks: those of all hosts by name, to which segments are delivered."""
+        """Create a stack. `stacks` maps all host names to their stacks, for delivering segments."""
         self.ports: Ports[Accept] = Ports()
         self.sockets: dict[tuple[Address, Address], TcpSocket] = {}
         self._medium = medium
@@ -44,24 +44,24 @@ class TcpStack:
         return socket
 
     def power_off(self) -> list[object]:
-        """Lose every connection and listener, without telling anybody. Returns the objects that used them."""
+        """Drop all connections and listeners without notifying them, and return the objects that used them."""
         sockets = list(self.sockets.values())
-        told: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
+        owners: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
         for socket in sockets:
             socket.vanish()
-        return told
+        return owners
 
     def receive(self, segment: Segment, local: Address, remote: Address) -> None:
-        """A segment came from `remote` for `local`."""
+        """Handle a segment from `remote` to `local`."""
         socket = self.sockets.get((local, remote))
         if socket is not None:
             socket.arrive(segment)
         elif segment.syn and not segment.ack:
-            self._welcome(segment, local, remote)
+            self._accept_syn(segment, local, remote)
         elif not segment.rst:
             self._refuse(segment, local, remote)
 
-    def _welcome(self, segment: Segment, local: Address, remote: Address) -> None:
+    def _accept_syn(self, segment: Segment, local: Address, remote: Address) -> None:
         listening = self.ports.find(*local)
         if not listening:
             self._refuse(segment, local, remote)
@@ -119,5 +119,5 @@ class _SegmentPath:
 
 
 def source_address(host: NetHost, target: str) -> str:
-    """The address that a host uses towards a target."""
+    """Return the source address that a host uses to reach a target."""
     return LOOPBACK_ADDRESS if target.startswith("127.") else host.address

@@ -1,7 +1,7 @@
-"""TcpSocket: one end of a simulated TCP connection, with sequence numbers, windows and retransmission.
+"""One end of a simulated TCP connection, with sequence numbers, windows and retransmission.
 
-`SimLink` reads and writes through it; `Medium` may lose or delay its segments. After RFC 9293, with the timer of RFC
-6298 and without congestion control.
+`SimLink` reads and writes through it, and `Medium` may drop or delay its segments. It follows RFC 9293, with the timer
+from RFC 6298 and without congestion control.
 """
 
 from __future__ import annotations
@@ -26,10 +26,9 @@ PATIENCE_S = 30.0
 CONNECT_PATIENCE_S = 130.0
 _LEAST_RTO_S = 0.2
 _LONGEST_RTO_S, _LONGEST_CONNECT_RTO_S = 3.0, 64.0
-"""The longest timeouts. Linux goes up to 120 s, and gives up after 15 minutes, with as many attempts."""
+"""The maximum retransmission timeouts. Linux uses up to 120 s and 15 minutes in total, for as many attempts."""
 _ACK_DELAY_S, _ACK_BYTES = 0.04, 32_768
-"""An acknowledgement waits this long for data that can carry it, or until there are this many bytes (RFC 9293,
-3.8.6.3)."""
+"""An acknowledgement is delayed for this long, or until this many bytes arrive (RFC 9293, 3.8.6.3)."""
 _FIN_WAIT_S = 60.0
 """How long the host waits for the peer's FIN after the process has closed the socket and all data has arrived."""
 
@@ -45,19 +44,20 @@ class _SentSegment:
 
 
 class TcpSocket:
-    """One end of a connection. The host's `TcpStack` calls `arrive`, the process all other methods.
+    """One end of a connection. The host's `TcpStack` calls `arrive`, and the process calls the other methods.
 
     Attributes:
-        local, remote: the addresses.
-        changed: called, in the network's context, when there may be something to read or the connection has opened
-            or broken; and when there is room again, if `wants_room` is set.
-        open: the handshake is complete.
-        broken: why it broke, if it did.
-        gone: it has ended. Further data is dropped, but what has arrived can still be read.
+        local: the local address.
+        remote: the remote address.
+        changed: called in the network's context when the socket opens, fails or may be readable. If `wants_room` is
+            set, it is also called when the socket becomes writable.
+        open: whether the handshake is complete.
+        broken: the error that ended the connection, if any.
+        gone: whether the connection has ended. New data is dropped, but buffered data can still be read.
     """
 
     def __init__(self, wire: Wire, local: Address, remote: Address, *, dials: bool) -> None:
-        """Args: dials: True for the end that connects."""
+        """Create a socket. `dials` is True for the end that initiates the connection."""
         self.local, self.remote = local, remote
         self.changed: Callable[[], None] = _nothing
         self.wants_room = False
@@ -72,15 +72,15 @@ class TcpSocket:
         self._next = self._acked = 0
         self._edge = 1
         self._fin_wanted = self._fin_sent = False
-        self._expected = 0  # 0: the peer's SYN has not come
+        self._expected = 0  # 0 until the peer's SYN arrives
         self._early: dict[int, Segment] = {}
         self._inbox = ByteQueue()
-        self._told_edge = 0
-        self._fin_came = False
-        self._owes = 0  # bytes that came and are not acknowledged
+        self._advertised_edge = 0
+        self._fin_received = False
+        self._unacked_bytes = 0  # bytes received but not yet acknowledged
         self._ack_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._due = self._rings_at = 0.0
+        self._due = self._timer_at = 0.0
         self._progress_at = 0.0
         self._attempts = 0
         self._recover = 0
@@ -101,7 +101,7 @@ class TcpSocket:
         return max(0, SEND_BUFFER_BYTES - self._unsent.size - (self._next - self._acked))
 
     def write(self, data: Data) -> None:
-        """Send bytes, no more than there is `room` for."""
+        """Send data, which must not be larger than `room`."""
         if not self.gone:
             self._unsent.append(data)
             self._pump()
@@ -119,19 +119,19 @@ class TcpSocket:
     @property
     def at_end(self) -> bool:
         """Whether everything was read, and the peer has sent its FIN."""
-        return self._fin_came and not self._inbox.size
+        return self._fin_received and not self._inbox.size
 
     def read_into(self, buffer: memoryview) -> int:
         """Move bytes into the buffer, and return their number."""
         data = self._inbox.take(buffer.nbytes)
         filled = len(data)
         buffer[:filled] = data
-        if not self.gone and self._new_edge() - self._told_edge >= RECEIVE_BUFFER_BYTES // 2:
+        if not self.gone and self._new_edge() - self._advertised_edge >= RECEIVE_BUFFER_BYTES // 2:
             self._acknowledge()
         return filled
 
     def close(self) -> None:
-        """Close it after the rest was delivered. With unread bytes this sends a reset, as on Linux."""
+        """Close the socket after pending data is delivered. If there is unread data, send a reset, as Linux does."""
         self._orphan, self.changed = True, _nothing
         if self._inbox.size or not self.open:
             self.reset()
@@ -140,20 +140,20 @@ class TcpSocket:
             self._settle()
 
     def reset(self) -> None:
-        """End at once; what was written and not delivered is lost."""
+        """Abort the connection, discarding undelivered data."""
         if not self.gone and self._expected:
             self._wire.send(Segment(self._next, self._expected, rst=True), "RST")
         self._over(None)
 
     def vanish(self) -> None:
-        """The host has lost its power: end without telling anybody."""
+        """Drop the connection silently, after the host has lost power."""
         self.changed = _nothing
         self._over(None)
 
     # ---------------------------------------------------------------------------------------- the system
 
     def arrive(self, segment: Segment) -> None:
-        """A segment came."""
+        """Handle an incoming segment."""
         if self.gone:
             return
         if segment.rst:
@@ -210,38 +210,38 @@ class TcpSocket:
                 self._append(following)
                 news = True
         if self._orphan and self._inbox.size:
-            self.reset()  # nobody will ever read it
+            self.reset()  # the process has closed the socket and will never read the data
             return
         if segment.syn or segment.fin or segment.probe:
             self._acknowledge()
         else:
-            self._owe(len(segment.data), in_order)
+            self._schedule_ack(len(segment.data), in_order)
         if not self.open:
             self._check_open()
         if news:
             self.changed()
 
     def _append(self, segment: Segment) -> None:
-        """Take the segment that is next in order."""
+        """Accept the next in-order segment."""
         data = segment.data
         self._expected = segment.number + len(data) + segment.syn + segment.fin
         if data:
             self._inbox.append(data)
         if segment.fin:
-            self._fin_came = True
+            self._fin_received = True
 
-    def _owe(self, size: int, in_order: bool) -> None:
+    def _schedule_ack(self, size: int, in_order: bool) -> None:
         """Schedule an acknowledgement; it is sent soon if a segment was lost, or if the peer waits for room."""
-        owed = self._owes
-        self._owes = owed + size
-        if not in_order or self._owes >= _ACK_BYTES > owed:
-            self._medium.soon(self._settle_debt)
+        owed = self._unacked_bytes
+        self._unacked_bytes = owed + size
+        if not in_order or self._unacked_bytes >= _ACK_BYTES > owed:
+            self._medium.soon(self._flush_ack)
         elif self._ack_timer is None:
             self._ack_timer = self._medium.later(_ACK_DELAY_S, self._ack_is_late)
 
     def _ack_is_late(self) -> None:
         self._ack_timer = None
-        self._settle_debt()
+        self._flush_ack()
 
     def _check_open(self) -> None:
         if self._expected and self._acked:
@@ -249,7 +249,7 @@ class TcpSocket:
             self.changed()
 
     def _refused(self) -> None:
-        if self._fin_came and self._fin_sent:
+        if self._fin_received and self._fin_sent:
             self._over(None)  # both sides have closed it, and the peer has removed it already
         elif self._dials and not self.open:
             self._over(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
@@ -260,7 +260,7 @@ class TcpSocket:
         """Remove the connection if the process has closed it and both sides have sent a FIN."""
         if not self._orphan or self.gone or not self._fin_sent or self._sent:
             return
-        if self._fin_came:
+        if self._fin_received:
             self._over(None)
         elif self._expiry is None:
             self._expiry = self._medium.later(_FIN_WAIT_S, self._over, None)
@@ -282,7 +282,7 @@ class TcpSocket:
     # ------------------------------------------------------------------------------------------- sending
 
     def _pump(self) -> None:
-        """Send what the peer has room for."""
+        """Send as much data as the peer's window allows."""
         if self.gone or not self.open:
             return
         if self._unsent.size and self._next < self._edge:
@@ -316,8 +316,8 @@ class TcpSocket:
             sent.departs = self._emit(dataclasses.replace(sent.segment), f"{sent.segment} again")
         self._due = sent.departs + self._rto_s()
 
-    def _settle_debt(self) -> None:
-        if self._owes and not self.gone:
+    def _flush_ack(self) -> None:
+        if self._unacked_bytes and not self.gone:
             self._acknowledge()
 
     def _acknowledge(self) -> None:
@@ -325,10 +325,10 @@ class TcpSocket:
 
     def _emit(self, segment: Segment, text: str) -> float:
         """Send a segment with the present acknowledgement and window."""
-        self._owes = 0
-        self._told_edge = self._new_edge()
+        self._unacked_bytes = 0
+        self._advertised_edge = self._new_edge()
         segment.ack = self._expected
-        segment.window = self._told_edge - self._expected
+        segment.window = self._advertised_edge - self._expected
         return self._wire.send(segment, text)
 
     def _new_edge(self) -> int:
@@ -337,20 +337,20 @@ class TcpSocket:
     # --------------------------------------------------------------------------------------------- timer
 
     def _rto_s(self) -> float:
-        """How long to wait for an acknowledgement."""
+        """Return the current retransmission timeout."""
         longest_s = _LONGEST_RTO_S if self.open or not self._dials else _LONGEST_CONNECT_RTO_S
         return self._round_trips.timeout_s(self._attempts, longest_s)
 
     def _arm(self) -> None:
-        """Schedule `_ring` for `_due` or earlier."""
+        """Schedule `_on_timeout` for `_due` or earlier."""
         if self._timer is not None:
-            if self._rings_at <= self._due:
+            if self._timer_at <= self._due:
                 return
             self._timer.cancel()
-        self._rings_at = self._due
-        self._timer = self._medium.later(max(0.0, self._due - self._medium.now()), self._ring)
+        self._timer_at = self._due
+        self._timer = self._medium.later(max(0.0, self._due - self._medium.now()), self._on_timeout)
 
-    def _ring(self) -> None:
+    def _on_timeout(self) -> None:
         self._timer = None
         if not self._sent and not self._unsent.size:
             return
@@ -373,4 +373,4 @@ class TcpSocket:
 
 
 def _nothing() -> None:
-    """Used as long as there is no process."""
+    """Do nothing. This is the callback while no process owns the socket."""

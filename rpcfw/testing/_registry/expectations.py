@@ -1,6 +1,6 @@
-"""The building blocks of the checks for registries: reading a watch, waiting, expecting errors.
+"""Building blocks for the registry contract tests: reading a watch, waiting, and expecting errors.
 
-Every wait ends, either with success or with an AssertionError that says what came instead.
+Every wait has a timeout, and fails with an `AssertionError` that describes the actual state.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _TURNS = 20
 
 
 def ensure(truth: bool, otherwise: str) -> None:
-    """Raise AssertionError, also under ``python -O``."""
+    """Raise `AssertionError` if the condition is false, even under `python -O`."""
     if not truth:
         raise AssertionError(otherwise)
 
 
 class Watch:
-    """Reads one watch of a registry, and checks what must be true of every snapshot."""
+    """Reads one watch of a registry and checks the invariants of every snapshot."""
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
         self._place = place
@@ -38,10 +38,10 @@ class Watch:
         self._last: Snapshot | None = None
 
     async def next(self) -> Snapshot:
-        """The next snapshot. Raises StopAsyncIteration at the end of the watch."""
+        """Return the next snapshot. Raises `StopAsyncIteration` when the watch ends."""
         snapshot = await anext(self._snapshots)
-        ensure(isinstance(snapshot, frozenset), f"a snapshot is a frozenset, not {snapshot!r}")
-        ensure(snapshot != self._last, f"the same snapshot twice: {said(snapshot)}")
+        ensure(isinstance(snapshot, frozenset), f"a snapshot must be a frozenset, not {snapshot!r}")
+        ensure(snapshot != self._last, f"received the same snapshot twice: {said(snapshot)}")
         others = {entry.service for entry in snapshot} - {self._service}
         ensure(not others, f"a watch of {self._service} shows {', '.join(sorted(others))} as well")
         self._last = snapshot
@@ -50,8 +50,9 @@ class Watch:
     async def until(
         self, *expected: Registration, always: Registration | None = None, never: Registration | None = None
     ) -> None:
-        """Read until a snapshot has exactly these registrations. Earlier ones must contain `always`, and not
-        `never`.
+        """Read until a snapshot is exactly `expected`.
+
+        Every snapshot must contain `always` and must not contain `never`.
         """
         wanted = said(frozenset(expected)) or "nobody"
 
@@ -85,18 +86,18 @@ class Watch:
             ) from None
 
     async def close(self) -> None:
-        """End it."""
+        """Close the watch."""
         await self._snapshots.aclose()
 
 
 def said(snapshot: Snapshot) -> str:
-    """A snapshot as text."""
+    """Format a snapshot for error messages."""
     return ", ".join(sorted(f"{entry.service} at {entry.endpoint}" for entry in snapshot))
 
 
 @contextlib.asynccontextmanager
 async def opened(place: Place) -> AsyncIterator[Registry]:
-    """A new registry of the place, which is closed at the end."""
+    """Yield a new registry for the test environment, and close it afterwards."""
     registry = place.open()
     try:
         yield registry
@@ -106,7 +107,7 @@ async def opened(place: Place) -> AsyncIterator[Registry]:
 
 @contextlib.asynccontextmanager
 async def watching(place: Place, service: str = ORDERS) -> AsyncIterator[tuple[Registry, Watch]]:
-    """A watch of a new registry; both are closed at the end."""
+    """Yield a new registry and a watch on it, and close both afterwards."""
     async with opened(place) as registry:
         watch = Watch(place, registry, service)
         try:
@@ -116,13 +117,13 @@ async def watching(place: Place, service: str = ORDERS) -> AsyncIterator[tuple[R
 
 
 async def settle() -> None:
-    """Let what is ready run."""
+    """Run the event loop for a few iterations."""
     for _ in range(_TURNS):
         await asyncio.sleep(0)
 
 
 def tasks_here() -> set[asyncio.Task[Any]]:
-    """The tasks of this host. In a simulation the store has other hosts, with tasks that come and go."""
+    """Return the tasks of the current host. In a simulation, the store's hosts have unrelated tasks."""
     host = current_host()
     return {task for task in asyncio.all_tasks() if getattr(task, "host", None) is host}
 
@@ -132,7 +133,7 @@ async def soon(place: Place, condition: Callable[[], bool], wanted: str) -> None
     now = asyncio.get_running_loop().time
     ends_at = now() + place.patience_s
     while not condition():
-        ensure(now() < ends_at, f"not within {place.patience_s:g} s: {wanted}")
+        ensure(now() < ends_at, f"timed out after {place.patience_s:g} s waiting for {wanted}")
         await asyncio.sleep(_POLL_S)
 
 
@@ -141,12 +142,12 @@ async def soon_services(place: Place, registry: Registry, *expected: str) -> Non
     now = asyncio.get_running_loop().time
     ends_at = now() + place.patience_s
     while (found := await registry.services()) != frozenset(expected):
-        ensure(now() < ends_at, f"services() gives {sorted(found)} instead of {sorted(expected)}")
+        ensure(now() < ends_at, f"services() returned {sorted(found)} instead of {sorted(expected)}")
         await asyncio.sleep(_POLL_S)
 
 
 async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
-    """Expect an RpcError with one of these codes, within the place's patience."""
+    """Expect an `RpcError` with one of these codes within `place.patience_s`."""
     refusal: RpcError | None = None
     try:
         async with asyncio.timeout(place.patience_s):
@@ -154,15 +155,15 @@ async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
     except RpcError as error:
         refusal = error
     except TimeoutError:
-        raise AssertionError(f"neither done nor refused within {place.patience_s:g} s") from None
+        raise AssertionError(f"the call did not finish within {place.patience_s:g} s") from None
     if refusal is None:
         raise AssertionError(f"did not raise {codes[0].name}")
     ensure(refusal.code in codes, f"raised {refusal!r} instead of {codes[0].name}")
-    ensure(bool(refusal.message), "an error without a message")
+    ensure(bool(refusal.message), "the error has no message")
 
 
 async def enter(registry: Registry, entry: Registration) -> None:
-    """Register, and leave at once."""
+    """Register a server and immediately deregister it."""
     async with registry.register(entry):
         pass
 
@@ -173,4 +174,6 @@ async def ended(watch: Watch) -> None:
         snapshot = await watch.next()
     except StopAsyncIteration:
         return
-    raise AssertionError(f"a watch of a closed registry goes on, with {said(snapshot) or 'nobody'}")
+    raise AssertionError(
+        f"a watch continued after its registry was closed, with {said(snapshot) or 'nobody'}"
+    )

@@ -1,4 +1,4 @@
-"""Checks for registries under failures: servers that die, and a store that is not available."""
+"""Registry contract tests for failures: crashed servers and an unavailable store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rpcfw.testing._registry.places import STOCK, Check, Leases, Outages, regist
 
 
 async def a_dead_servers_registration_goes(place: Leases) -> None:
-    """It expires by itself, while those of other servers stay."""
+    """Check that a crashed server's registration expires while the others remain."""
     alive, dead = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying = place.open()
@@ -39,7 +39,7 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
 
 
 async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
-    """It need not wait for the old lease, whose end then changes nothing."""
+    """Check that a restarted server replaces its registration immediately, and the old lease's expiry is harmless."""
     old, new, other = registration(weight=100), registration(weight=10), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()
@@ -61,7 +61,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
 
 
 async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
-    """Known servers stay, `problem` says what is wrong, and it is empty again afterwards."""
+    """Check that known servers remain during an outage, and that `problem` is set only while it lasts."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch), server.register(one):
         await watch.until(one)
@@ -70,7 +70,7 @@ async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
         try:
             await soon(place, lambda: bool(client.problem), "a `problem` of the watching registry")
             await settle()
-            ensure(not more.done(), f"the watch went on during the outage: {more!r}")
+            ensure(not more.done(), f"the watch yielded during the outage: {more!r}")
         finally:
             await place.start_backend()
             more.cancel()
@@ -84,7 +84,7 @@ async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
 
 
 async def a_watch_goes_on_after_an_outage(place: Outages) -> None:
-    """The same watch continues."""
+    """Check that an existing watch resumes after an outage."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch):
         async with server.register(one):
@@ -100,7 +100,7 @@ async def a_watch_goes_on_after_an_outage(place: Outages) -> None:
 
 
 async def registrations_are_made_again_after_an_outage(place: Outages) -> None:
-    """By themselves, although the store may have lost them. A new watch sees them."""
+    """Check that registrations are restored automatically after an outage, even if the store lost them."""
     one, two = registration(7001), registration(7002, service=STOCK)
     async with opened(place) as server, server.register(one), server.register(two):
         await place.stop_backend()
@@ -114,7 +114,7 @@ async def registrations_are_made_again_after_an_outage(place: Outages) -> None:
 
 
 async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> None:
-    """Leaving raises no error, ends in time, and is not undone when the store is back."""
+    """Check that deregistering during an outage finishes in time without an error, and is not undone later."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, server.register(one):
         leaving = contextlib.AsyncExitStack()
@@ -128,7 +128,7 @@ async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> No
 
 
 async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
-    """It fails in time, and is not done later."""
+    """Check that registering during an outage fails in time and does not take effect later."""
     unwanted, one, two = registration(7001), registration(7002), registration(7003)
     async with opened(place) as server:
         await place.stop_backend()
@@ -146,7 +146,7 @@ async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
 
 
 async def listing_services_during_an_outage_is_unavailable(place: Outages) -> None:
-    """It ends in time."""
+    """Check that listing services during an outage fails in time."""
     async with opened(place) as reader:
         await place.stop_backend()
         try:
@@ -156,7 +156,7 @@ async def listing_services_during_an_outage_is_unavailable(place: Outages) -> No
 
 
 async def a_watch_that_begins_during_an_outage_waits_for_its_end(place: Outages) -> None:
-    """It raises no error, and returns no snapshot without the store."""
+    """Check that a watch started during an outage neither fails nor yields until the store is back."""
     entry = registration()
     async with opened(place) as server:
         await place.stop_backend()
@@ -165,18 +165,18 @@ async def a_watch_that_begins_during_an_outage_waits_for_its_end(place: Outages)
             try:
                 await soon(place, lambda: bool(client.problem), "a `problem` of the watching registry")
                 await settle()
-                ensure(not first.done(), f"a watch begun in an outage gave {first!r}")
+                ensure(not first.done(), f"a watch started during an outage yielded {first!r}")
             finally:
                 await place.start_backend()
             await asyncio.wait([first], timeout=place.patience_s)
-            ensure(first.done(), "a watch begun in an outage shows nothing after it")
+            ensure(first.done(), "a watch started during an outage did not yield after the outage ended")
             await first
             async with server.register(entry):
                 await watch.until(entry)
 
 
 async def closing_during_an_outage_takes_bounded_time(place: Outages) -> None:
-    """It leaves no task."""
+    """Check that closing during an outage finishes in time and leaves no tasks."""
     before = tasks_here()
     registry = place.open()
     watch = Watch(place, registry)
@@ -190,13 +190,13 @@ async def closing_during_an_outage_takes_bounded_time(place: Outages) -> None:
     await place.start_backend()
 
 
-# ------------------------------------------------------------------------------------------------ all of it
+# ------------------------------------------------------------------------------------------------ test groups
 
 LEASES: tuple[Check[Leases], ...] = (
     a_dead_servers_registration_goes,
     the_next_run_of_a_dead_server_replaces_it,
 )
-"""Checks for registries that notice dead servers."""
+"""Contract tests for registries that detect crashed servers."""
 
 OUTAGES: tuple[Check[Outages], ...] = (
     an_outage_changes_nothing_for_a_watcher,
@@ -208,4 +208,4 @@ OUTAGES: tuple[Check[Outages], ...] = (
     a_watch_that_begins_during_an_outage_waits_for_its_end,
     closing_during_an_outage_takes_bounded_time,
 )
-"""Checks for registries whose store may be unavailable."""
+"""Contract tests for registries whose store can be unavailable."""

@@ -13,13 +13,17 @@ from rpcfw.registry import MemoryRegistry, MemoryStore
 
 
 class FakeRegistry:
-    """Makes registries that share one store. Call it wherever a server or client needs a registry.
-
-        registry = rpcfw_registry()
-        async with rpcfw.connect(registry) as client: ...
+    """A factory for in-memory registries that share one store. Call it once for each server or client.
 
     Args:
-        lease_s: seconds after which the registration of a dead server expires.
+        lease_s: the time in seconds after which a crashed server's registration expires.
+
+    Example:
+        ```python
+        registry = rpcfw_registry()
+        async with rpcfw.connect(registry) as client:
+            ...
+        ```
     """
 
     def __init__(self, *, lease_s: float = 10.0) -> None:
@@ -29,7 +33,7 @@ class FakeRegistry:
         )
 
     def __call__(self) -> MemoryRegistry:
-        """Another registry with the same store."""
+        """Return a new registry that uses the shared store."""
         return MemoryRegistry(self.store)
 
     @property

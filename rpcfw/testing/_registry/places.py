@@ -1,6 +1,7 @@
-"""The protocols of places where registries are checked: a store, a way to reach it, and ways to disturb it.
+"""Protocols for the test environments ("places") of the registry contract tests.
 
-The checks are in `registry_contract`.
+An environment provides a store, a way to connect to it, and ways to inject failures. The tests are in
+`registry_contract`.
 """
 
 from __future__ import annotations
@@ -14,30 +15,31 @@ from rpcfw.registry.registration import Registration
 
 P_contra = TypeVar("P_contra", contravariant=True)
 Check = Callable[[P_contra], Awaitable[None]]
-"""Checks one property at a place. Raises AssertionError."""
+"""A contract test. It takes a test environment and raises `AssertionError` on failure."""
 
 ORDERS = "shop.Orders"
+"""The name of the main service that the contract tests register."""
 STOCK = "shop.Stock"
-"""The services that the checks register."""
+"""The name of the second service that the contract tests register."""
 
 
 class Place(Protocol):
-    """One store, empty at the start of each check.
+    """A test environment for the registry contract tests. Its store must be empty at the start of each test.
 
     Attributes:
-        patience_s: the longest time until a change is seen, a lease has expired or a call has failed, in the loop's
-            time.
+        patience_s: the maximum time for a change to appear, a lease to expire or a call to fail, in seconds of event
+            loop time.
     """
 
     patience_s: float
 
     def open(self) -> Registry:
-        """A new registry for this store, as in another process. The check closes it."""
+        """Return a new registry for this store, as another process would create it. The test closes it."""
         ...
 
 
 class Offers(Place, Protocol):
-    """A place for registries that only read, such as a file or DNS."""
+    """A test environment for read-only registries, such as a file or DNS."""
 
     async def offer(self, service: str, endpoints: Sequence[Endpoint]) -> None:
         """Make the store list exactly these servers for the service."""
@@ -45,36 +47,36 @@ class Offers(Place, Protocol):
 
 
 class Leases(Place, Protocol):
-    """A place whose store notices dead servers."""
+    """A test environment whose store detects crashed servers."""
 
     async def crash(self, registry: Registry) -> None:
-        """Simulate the death of the process that owns a registry: it neither renews nor removes its registrations.
+        """Simulate a crash of the process that owns a registry, so that it stops renewing without deregistering.
 
-        Its leases must expire within `patience_s`. The check leaves its ``register`` blocks and closes it afterwards,
-        which may neither raise an error nor reach the store.
+        Its leases must expire within `patience_s`. The test later exits its `register` blocks and closes it. Those
+        calls must not raise an error or reach the store.
         """
         ...
 
 
 class Outages(Place, Protocol):
-    """A place whose store can be made unavailable."""
+    """A test environment whose store can be made unavailable."""
 
     async def stop_backend(self) -> None:
-        """Make the store unavailable. Open connections break, and it may lose its data."""
+        """Make the store unavailable. Open connections break, and the store may lose its data."""
         ...
 
     async def start_backend(self) -> None:
-        """Make it available again, at the same address."""
+        """Make the store available again at the same address."""
         ...
 
 
 class Store(Leases, Outages, Protocol):
-    """A place with all of these features."""
+    """A test environment that supports both server crashes and store outages."""
 
 
 def registration(
     port: int = 7001, *, service: str = ORDERS, weight: int = 100, zone: str = "a"
 ) -> Registration:
-    """A registration with a value in every field."""
+    """Return a sample registration with a value in every field."""
     endpoint = Endpoint.parse(f"tcp://127.0.0.1:{port}?weight={weight}&zone={zone}")
     return Registration(service, endpoint, version="2.1", instance=f"run-{port}", started_at=1_700_000_000.5)

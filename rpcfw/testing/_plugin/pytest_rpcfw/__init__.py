@@ -1,10 +1,10 @@
-"""The pytest plugin: runs simulated tests with many seeds, and has fixtures for services without a network.
+"""The pytest plugin: runs simulated tests with many seeds, and provides fixtures for tests without a network.
 
-An async test with the fixture `simulation` is a scenario and runs on a simulated cluster. One with `virtual_clock` runs
-on an event loop in virtual time. To pytest and its other plugins, both look like synchronous tests.
+An async test that uses the `simulation` fixture runs as a scenario on a simulated cluster. One that uses
+`virtual_clock` runs on an event loop in virtual time. Both look like synchronous tests to pytest and other plugins.
 
-pytest loads this plugin in every project that has rpcfw installed. So rpcfw itself is imported only when a fixture is
-used, and a project's own fixtures or marks of the same names take precedence.
+pytest loads this plugin in every project that has rpcfw installed. It therefore imports rpcfw only when a fixture is
+used, and a project's own fixtures or markers with the same names take precedence.
 """
 
 from __future__ import annotations
@@ -44,34 +44,34 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rpcfw-seeds",
         type=int,
         metavar="N",
-        help="run each test marked `seeds` with N seeds, whatever its mark says",
+        help="run each test marked `seeds` with N seeds, overriding the count in the marker",
     )
     group.addoption("--rpcfw-seed", type=int, metavar="SEED", help="run simulated tests with this seed only")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse a number of seeds below 1."""
+    """Reject a seed count below 1."""
     count: int | None = config.getoption("rpcfw_seeds")
     if count is not None and count < 1:
-        raise pytest.UsageError(f"--rpcfw-seeds {count} runs nothing: give at least 1")
+        raise pytest.UsageError(f"--rpcfw-seeds {count} must be at least 1")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
-    """Declare the mark before tests are imported, unless the project has a mark or fixture of that name."""
+    """Register the marker before tests are imported, unless the project has its own `seeds` or `simulation`."""
     config = session.config
     declared = any(line.startswith(_MARK) for line in config.getini("markers"))
-    # conftest modules too
+    # The plugins include conftest modules.
     plugins = [getattr(plugin, "__dict__", {}) for plugin in config.pluginmanager.get_plugins()]
     if not declared and all(names.get(_SIMULATION, simulation) is simulation for names in plugins):
         config.addinivalue_line(
             "markers",
-            f"{_MARK}(count, first=0): run this test, which takes `{_SIMULATION}`, with this number of seeds",
+            f"{_MARK}(count, first=0): run a test that uses the `{_SIMULATION}` fixture with `count` seeds",
         )
 
 
 def _seeds_of(item: pytest.Item) -> Sequence[int]:
-    """The seeds with which to run a test."""
+    """Return the seeds to run a test with."""
     only: int | None = item.config.getoption("rpcfw_seed")
     if only is not None:
         return [only]
@@ -84,7 +84,7 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
         count, first = 0, 0
     if count < 1:
         pytest.fail(
-            f"{mark} runs nothing; write @pytest.mark.{_MARK}(100) or @pytest.mark.{_MARK}(100, first=5000)",
+            f"{mark} has no valid count; write @pytest.mark.{_MARK}(100) or @pytest.mark.{_MARK}(100, first=5000)",
             pytrace=False,
         )
     count = item.config.getoption("rpcfw_seeds") or count
@@ -100,7 +100,7 @@ def _read(count: int, first: int = 0) -> tuple[int, int]:
 
 @pytest.fixture
 def rpcfw_memory() -> InMemory:
-    """The context manager `in_memory`: serves implementations in memory and returns a client for them."""
+    """Provide `in_memory`, a context manager that serves implementations in memory and yields a client."""
     from rpcfw.testing.memory import in_memory
 
     return in_memory
@@ -108,7 +108,7 @@ def rpcfw_memory() -> InMemory:
 
 @pytest.fixture
 def rpcfw_registry() -> FakeRegistry:
-    """A function that makes in-memory registries with a shared store.
+    """Provide a function that creates in-memory registries with a shared store.
 
     Call it once for each server, client or simulated host.
     """
@@ -119,15 +119,15 @@ def rpcfw_registry() -> FakeRegistry:
 
 @pytest.fixture
 def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
-    """A simulated cluster that has not run yet. Its seed is that of ``--rpcfw-seed``, or 0.
+    """Provide a new simulated cluster, seeded with `--rpcfw-seed` or 0.
 
-    An async test with this fixture is a scenario and runs on the cluster. With the mark `seeds`, it gets a new cluster
-    for each seed.
+    An async test that uses this fixture runs as a scenario on the cluster. With the `seeds` marker, it gets a new
+    cluster for each seed.
     """
     item: pytest.Function = request.node
-    if _makes_its_own(item):
-        _refuse_others(item)
-        yield None  # type: ignore[misc]  # the test gets new ones
+    if _runs_per_seed(item):
+        _reject_dependent_fixtures(item)
+        yield None  # type: ignore[misc]  # replaced for each seed
         return
     from rpcfw.testing._simulation import Simulation
 
@@ -139,9 +139,9 @@ def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
 
 @pytest.fixture
 def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
-    """Virtual time, in which waiting takes no real time.
+    """Provide virtual time, in which waiting takes no real time. Real I/O raises `RealIOError`.
 
-    An async test with this fixture runs in it; a synchronous one calls its `run`.
+    An async test that uses this fixture runs in virtual time automatically. A sync test calls `virtual_clock.run`.
     """
     from rpcfw.testing._loop.virtual_clock import VirtualClock
 
@@ -150,14 +150,14 @@ def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
     clock.close()
 
 
-def _refuse_others(item: pytest.Function) -> None:
-    """Refuse other fixtures that use the simulation, as they would keep the cluster of the first seed."""
+def _reject_dependent_fixtures(item: pytest.Function) -> None:
+    """Reject other fixtures that depend on `simulation`, because they would keep the cluster of the first seed."""
     definitions: Mapping[str, Sequence[Any]] = item._fixtureinfo.name2fixturedefs
     others = [name for name, found in definitions.items() if found and _SIMULATION in found[-1].argnames]
     if others:
         pytest.fail(
-            f"the fixture {others[0]!r} takes {_SIMULATION!r}, and this test is given a new one for each seed: make "
-            "that fixture a function which the test calls",
+            f"the fixture {others[0]!r} depends on {_SIMULATION!r}, which is recreated for each seed; turn "
+            "that fixture into a function that the test calls",
             pytrace=False,
         )
 
@@ -174,7 +174,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, No
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """Do the same for collected items, after all other plugins."""
+    """Wrap collected simulated tests as sync functions, after all other plugins have run."""
     made = yield
     for item in made if isinstance(made, list) else [made]:
         if isinstance(item, pytest.Function):
@@ -185,7 +185,7 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
 def _take_over(item: pytest.Function) -> None:
     """Replace a simulated test by a synchronous function."""
     test = item.obj
-    if _makes_its_own(item):
+    if _runs_per_seed(item):
         play = functools.partial(_play_seeds, item, test)
     elif inspect.iscoroutinefunction(test) and _takes(item, _CLOCK):
         play = functools.partial(_play_in_time, test)
@@ -200,15 +200,15 @@ def _take_over(item: pytest.Function) -> None:
     item.obj = played
 
 
-def _makes_its_own(item: pytest.Function) -> bool:
-    """Whether this plugin runs the test, and makes a simulation for each seed."""
+def _runs_per_seed(item: pytest.Function) -> bool:
+    """Return whether this plugin runs the test and creates a simulation for each seed."""
     if not _takes(item, _SIMULATION):
         return False
     return inspect.iscoroutinefunction(_test_of(item)) or item.get_closest_marker(_MARK) is not None
 
 
 def _takes(item: pytest.Function, name: str) -> bool:
-    """Whether a test has a fixture of this name as a parameter, and it is this plugin's."""
+    """Return whether the test has a parameter for this plugin's fixture of that name."""
     fixtures = item._fixtureinfo
     if name not in fixtures.argnames or not _is_ours(fixtures.name2fixturedefs.get(name)):
         return False
@@ -228,12 +228,12 @@ def _test_of(item: pytest.Function) -> Callable[..., Any]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Refuse the mark `seeds` on a test where it has no effect."""
+    """Reject the `seeds` marker on a test where it has no effect."""
     marked = any(mark.name == _MARK for mark in item.own_markers)
-    if not marked or not isinstance(item, pytest.Function) or _makes_its_own(item):
+    if not marked or not isinstance(item, pytest.Function) or _runs_per_seed(item):
         return
     if any(_takes(item, name) for name in _FIXTURES):
-        pytest.fail(f"a test marked {_MARK!r} has to take the fixture {_SIMULATION!r}", pytrace=False)
+        pytest.fail(f"a test marked {_MARK!r} must use the fixture {_SIMULATION!r}", pytrace=False)
 
 
 # ------------------------------------------------------------------------------------------------ running
@@ -295,23 +295,23 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the seed and the timeline to the report of a failure, and hide rpcfw's own stack frames."""
     if call.excinfo is not None:
-        _hide_ways_of_calls()
+        _hide_rpcfw_frames()
     report = yield
     played = item.stash.get(_played, None)
     if call.when == "call" and report.failed and played is not None:
         from rpcfw.testing.timeline import FAILURE_LINES, as_text
 
-        told = f"seed {played.seed}; to replay it: {_command(item, played.seed)}\n\n"
+        text = f"seed {played.seed}; to replay it: {_command(item, played.seed)}\n\n"
         faults = played.faults()
         if faults:
-            told += f"faults:\n{faults}\n\n"
-        report.sections.append(("rpcfw simulation", told + as_text(played.trace, last=FAILURE_LINES)))
+            text += f"faults:\n{faults}\n\n"
+        report.sections.append(("rpcfw simulation", text + as_text(played.trace, last=FAILURE_LINES)))
     if call.when == "teardown" and played is not None:
         del item.stash[_played]
     return report
 
 
-def _hide_ways_of_calls() -> None:
+def _hide_rpcfw_frames() -> None:
     """Hide the stack frames between a test's call and the error. ``--full-trace`` shows them."""
     if (errors := sys.modules.get("rpcfw.errors")) is None:
         return
