@@ -220,7 +220,7 @@ async def test_also_while_the_first_still_runs_and_after_it_failed_or_was_too_la
         first, joined = await asyncio.gather(outcome(handler, keyed(b"\xff")), outcome(handler, other))
         later = await outcome(handler, other)
         assert {joined.code, later.code} == {Code.INVALID_ARGUMENT}
-        assert "the key b'\\xff' belongs" in later.message
+        assert "the key b'\\xff' was already used" in later.message
         assert "other arguments" not in str(first)
         assert len(fleet.calls) == 1
 
@@ -518,7 +518,7 @@ async def test_a_store_that_is_away_refuses_before_a_run_and_costs_only_the_memo
     fleet = Fleet(a=act)
     handler = IdempotencyCache(store=shelf)(fleet)
     assert await handler(keyed("k")) == "done"
-    assert "not remembered: the shelf is away" in caplog.text
+    assert "outcome of a call to tests.Fleet/place: the shelf is away" in caplog.text
     error = await outcome(handler, keyed("l"))
     assert (error.code, error.executed, len(fleet.calls)) == (Code.UNAVAILABLE, False, 1)
 

@@ -82,7 +82,7 @@ async def test_a_call_that_cannot_get_a_slot_in_time_is_refused_at_once() -> Non
         began = now()
         error = await refusal_of(rpcfw.with_options(scene.shop, timeout_s=4.0).work(0.0))
         assert now() == began
-        assert "takes about 3 s" in error.message
+        assert "the expected wait is 3 s" in error.message
         assert await rpcfw.with_options(scene.shop, timeout_s=20.0).work(0.0, "patient") == "patient"
         await asyncio.gather(*tasks)
 
