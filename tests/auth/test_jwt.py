@@ -92,7 +92,7 @@ WRONG = {
     "expired": (lambda: signed(exp=time.time() - 11), "has expired"),
     "never expires": (lambda: signed(exp=None), "lacks the claim 'exp'"),
     "not yet valid": (lambda: signed(nbf=time.time() + 60), "not valid yet"),
-    "endless": (lambda: signed(exp=1e999), "dates of the token"),
+    "endless": (lambda: signed(exp=1e999), "claims must be numbers"),
     "wrong key": (lambda: signed(OTHER), "not signed by a key"),
     "wrong audience": (lambda: signed(aud="billing"), "for another service"),
     "no audience": (lambda: signed(aud=None), "lacks the claim 'aud'"),
@@ -104,7 +104,7 @@ WRONG = {
         "not signed by a key",
     ),
     "another algorithm than the pinned one": (lambda: signed(ED, "EdDSA"), "not signed by a key"),
-    "no token at all": (lambda: "a.b.c", "no JSON Web Token"),
+    "no token at all": (lambda: "a.b.c", "not a valid JSON Web Token"),
 }
 ED = ed25519.Ed25519PrivateKey.generate()
 
@@ -138,7 +138,7 @@ async def test_a_secret_checks_tokens_but_never_beside_public_keys():
     tokens = JwtTokens(SECRET, algorithms=["HS256"], **RULES)
     assert checked(tokens, signed(SECRET, "HS256")).name == "ada"
     assert "not signed by a key" in await reason(tokens, signed(SECRET + "!", "HS256"))
-    with pytest.raises(ValueError, match="a public key could pass for a secret"):
+    with pytest.raises(ValueError, match="a public key to be used as a secret"):
         JwtTokens(pem(OURS), algorithms=["ES256", "HS256"], **RULES)
 
 
@@ -166,7 +166,7 @@ async def test_keys_in_a_file_are_rotated_by_their_ids(tmp_path: Path):
     assert "not signed by a key" in await reason(tokens, new)
     path.write_text(json.dumps({"keys": [jwk(OTHER, "2")]}))
     assert tokens._file is not None
-    tokens._file.look_now()
+    tokens._file.force_check()
     assert checked(tokens, new).name == "ada"
     assert "not signed by a key" in await reason(tokens, old)  # though it was known
 
@@ -185,7 +185,7 @@ async def test_a_function_is_asked_for_keys_at_first_and_for_a_key_that_is_new()
     keys.append(jwk(OTHER, "2"))
     new = signed(OTHER, name="2")
     assert "not signed by a key" in await reason(tokens, new)  # it was asked just now
-    tokens._fetched_at = tokens._asked_at = loop.time() - 11
+    tokens._fetched_at = tokens._requested_at = loop.time() - 11
     assert (await checked(tokens, new)).name == "ada"
     assert len(asked) == 2
 

@@ -25,7 +25,7 @@ def lines(text: str) -> set[str]:
 async def test_a_program_that_cannot_start_is_named_with_its_last_words(tmp_path):
     command = [sys.executable, "-Sc", "raise SystemExit('no database')"]
     async with running("cart", command, {}, tmp_path) as cart:
-        with pytest.raises(ProgramEnded, match="cart ended with 1:\nno database"):
+        with pytest.raises(ProgramEnded, match="cart exited with status 1:\nno database"):
             await cart.printed("serving")
 
 
@@ -38,7 +38,7 @@ async def test_the_tour_goes_well_and_sigterm_ends_all_processes():
     assert shop.stdout is not None
     try:
         printed = ""
-        while "See the services" not in printed:
+        while "List the services" not in printed:
             line = await shop.stdout.readline()
             assert line, printed
             printed += line.decode()
