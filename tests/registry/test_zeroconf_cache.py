@@ -189,7 +189,7 @@ def strings(**facts: str) -> bytes:
         (strings() + b"\xffservice", "is truncated"),
         (strings() + b"\x03\xff=x", "utf-8"),
         (strings(**{f"l_x{n}": "1" for n in range(33)}), "33 labels, more than 32"),
-        (strings() + b"\xff" * 1300, "is over 1,300"),
+        (strings() + b"\xff" * 1300, "exceeds the limit of 1,300"),
     ],
 )
 def test_what_a_record_says_wrongly_is_named(txt: bytes, why: str) -> None:
