@@ -177,7 +177,7 @@ async def generator() -> AsyncIterator[None]:
         (coroutine, "must be decorated with @contextlib.asynccontextmanager"),
         (generator, "must be decorated with @contextlib.asynccontextmanager"),
         (5, "lifespan=5 cannot be entered"),
-        (lambda: 5, "gave 5, which cannot be entered"),
+        (lambda: 5, "returned 5, which cannot be entered"),
     ],
 )
 async def test_what_is_no_lifespan_is_refused_with_the_fix(source: Callable[[], Any], fix: str) -> None:
