@@ -42,7 +42,7 @@ def test_every_command_takes_a_server_and_a_registry_in_every_way(
     [
         (
             ["list", "tcp://127.0.0.1:1", "-e", "zeroconf://"],
-            "'tcp://127.0.0.1:1' and 'zeroconf://' both say",
+            "'tcp://127.0.0.1:1' and 'zeroconf://' both specify",
         ),
         (["call", "127.0.0.1:7000", "A.b"], "'127.0.0.1:7000' is neither an endpoint nor a registry"),
         (["call", "127.0.0.1:7000", "A.b"], "write tcp://127.0.0.1:7000"),
