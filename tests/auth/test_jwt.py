@@ -97,7 +97,7 @@ WRONG = {
     "wrong audience": (lambda: signed(aud="billing"), "for another service"),
     "no audience": (lambda: signed(aud=None), "lacks the claim 'aud'"),
     "wrong issuer": (lambda: signed(iss="https://evil.shop"), "does not trust"),
-    "nobody": (lambda: signed(sub=None), "names nobody"),
+    "nobody": (lambda: signed(sub=None), "does not identify a caller"),
     "alg none": (lambda: forged({"alg": "none"}, None), "not signed by a key"),
     "signed with the public key as a secret": (
         lambda: forged({"alg": "HS256"}, pem(OURS).encode()),
@@ -231,7 +231,7 @@ async def test_a_single_role_is_not_split_at_spaces():
 async def test_a_numeric_user_id_becomes_the_name():
     tokens = JwtTokens(pem(OURS), algorithms=["ES256"], **RULES)
     assert checked(tokens, signed(sub=0, jti=7)).name == "0"
-    assert "names nobody" in await reason(tokens, signed(sub=True))
+    assert "does not identify a caller" in await reason(tokens, signed(sub=True))
     nested = JwtTokens(pem(OURS), algorithms=["ES256"], name="user.id", **RULES)
     assert checked(nested, signed(user={"id": 42})).name == "42"
 
