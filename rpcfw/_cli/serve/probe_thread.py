@@ -31,7 +31,7 @@ class ProbeThread:
     def __init__(self, listen: str) -> None:
         self._listen = listen
         self._serving: tuple[ServerChecks, asyncio.AbstractEventLoop] | None = None
-        self._not_ready = Check("listening", "the server does not listen yet")
+        self._not_ready = Check("listening", "the server is not listening yet")
         self._address: Future[str] = Future()
         self._stop: Future[None] = Future()
         self._thread = threading.Thread(
