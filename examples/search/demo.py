@@ -170,7 +170,7 @@ def commands_to_try(registry: str) -> list[tuple[str, list[str]]]:
         f"describe search.Search --endpoint {where}",
     )
     shells = [
-        ("start one or more servers, each in its own shell (indexing takes a few seconds)", [serve]),
+        ("start one or more servers, one per shell (indexing takes a few seconds)", [serve]),
         ("call them from another shell", list(calls)),
     ]
     if registry.startswith(OWN):
