@@ -1,4 +1,4 @@
-"""`python -m rpcfw`: the command line, where its script is not on the PATH."""
+"""Entry point for `python -m rpcfw`. Use it if the `rpcfw` command is not on the PATH."""
 
 from rpcfw._cli.main import main
 

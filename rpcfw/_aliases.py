@@ -143,7 +143,7 @@ class _AliasImporter:
             # Use the same object, so that `mock.patch` works through either path.
             sys.modules[module.__name__] = current
             return
-        # A package needs an object of its own, because the import system sets its submodules as attributes.
+        # A package needs a separate module object, because the import system sets its submodules as attributes.
         exported = getattr(current, "__all__", [name for name in vars(current) if not name.startswith("_")])
         submodule = submodule_getter(module.__name__)
 

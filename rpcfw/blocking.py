@@ -124,12 +124,15 @@ class BlockingClient:
             return self._running_loop()
 
     def _check_process(self) -> None:
-        """Raise an error in a forked process. Call this before locking: the lock may have been held during the fork."""
+        """Raise `RpcError` if the client was inherited through a fork.
+
+        Call this before acquiring the lock, which another thread may have held at the time of the fork.
+        """
         if self._pid is None:
             self._pid = os.getpid()
         elif self._pid != os.getpid():
             raise _misused(
-                "this client was made before a fork and used by the parent; create a new one in each process"
+                "this client was made before a fork and used by the parent process; create a new client in each process"
             )
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:
@@ -142,7 +145,9 @@ class BlockingClient:
             )
             self._thread.start()
         if threading.current_thread() is self._thread:
-            raise _misused("a blocking call on the client's own loop would deadlock")
+            raise _misused(
+                "a blocking call on the client's own loop would deadlock; call from another thread"
+            )
         return self._loop
 
     def close(self) -> None:
@@ -223,7 +228,10 @@ class BlockingStub:
         return result
 
     def _upload(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Any:
-        """Make a call with a stream argument, and iterate over the caller's items in this thread while waiting."""
+        """Make a call that takes a stream argument, and wait for its result.
+
+        While waiting, the calling thread supplies the items of the stream.
+        """
         arguments, feed = _with_stream(method, arguments)
 
         async def call() -> Any:
@@ -240,9 +248,9 @@ class BlockingStub:
         return self._client.result(calling)
 
     def _stream(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Iterator[T]:  # pyright: ignore[reportInvalidTypeVarUse]
-        """Make a call whose result is a stream. A few items are fetched ahead.
+        """Make a call that returns a stream, and prefetch a few of its items.
 
-        A stream argument is read in another thread, since it may depend on items of the result.
+        A stream argument is read in another thread, because its items may depend on the items of the reply.
         """
         pipe = Pipe(self._client.loop())
         arguments, _ = _with_stream(method, arguments, in_thread=True)

@@ -1,6 +1,6 @@
 """Hooks that notify the simulator of crash points, handler exceptions and new clients.
 
-`rpcfw.testing` implements the behaviour behind them. Outside a simulation they do nothing.
+The hooks are implemented by `rpcfw.testing` and do nothing outside a simulation.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ HOST: ContextVar[Any] = ContextVar("rpcfw_sim_host", default=None)
 def crash_point(name: str) -> None:
     """Mark a point where a simulation can crash the host, such as ``crash_point("after vote")``.
 
-    Place it between two steps to test recovery from a crash between them. The simulated host loses power here if the
-    test requests it with `Host.crash_at` or a fault schedule. Outside a simulation, this function does nothing.
+    Place it between two steps to test recovery from a crash between them. If the test selects this point with
+    `Host.crash_at` or a fault schedule, the host crashes here as in a power failure. Outside a simulation, this
+    function does nothing.
     """
     host = HOST.get()
     if host is not None:

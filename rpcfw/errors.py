@@ -47,7 +47,8 @@ class Origin(enum.Enum):
 class CopiedError(Exception):
     """Base class for exceptions that can be pickled and copied regardless of their `__init__` signature.
 
-    By default, Python unpickles an exception by calling its class with `args`. A failure there breaks a process pool.
+    By default, Python unpickles an exception by calling its class with `args`. If that call fails, it can break a
+    process pool.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -122,8 +123,9 @@ REDIRECT_TO = "redirect_to"
 class Redirect(RpcError):
     """Raise this in a handler to redirect the caller to another node.
 
-    Raise it before the handler has any side effects. The client's `Retry` middleware retries the call on the target
-    node, provided that the client knows that node. If you omit the address, the client tries other nodes.
+    Raise the exception before the handler causes any side effects. The client's `Retry` middleware retries the call on
+    the target node, provided that the target is one of the client's known nodes. If you omit the address, the client
+    tries other nodes.
 
     Args:
         to: The address or endpoint of the target, as clients know it, or None if it is unknown.
@@ -167,7 +169,7 @@ class InterfaceError(TypeError):
 
 @dataclass_transform(kw_only_default=False, field_specifiers=(dataclasses.field,))
 class ServiceError(CopiedError):
-    """Base class for declared errors, which the caller receives as the same class with the same fields.
+    """Base class for the errors that a service declares. The caller receives the same exception class and fields.
 
     Subclasses become dataclasses that compare by identity, like other exceptions. Declare them with
     ``@rpcfw.method(raises=[OutOfStock])``. The caller receives an undeclared error as `RpcError`.

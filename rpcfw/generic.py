@@ -91,7 +91,7 @@ class GenericStub(Stub):
         """
         spec = self.method(method)
         if spec.kind.streams_out:
-            raise TypeError(f"{spec.path} replies with a stream; use .stream({method!r}, ...)")
+            raise TypeError(f"{spec.path} returns a stream; use `.stream({method!r}, ...)` instead")
         return self._call(spec, bind_arguments(spec, (), arguments))
 
     def stream(self, method: str, /, **arguments: Any) -> AsyncIterator[Any]:
@@ -103,7 +103,7 @@ class GenericStub(Stub):
         """
         spec = self.method(method)
         if not spec.kind.streams_out:
-            raise TypeError(f"{spec.path} replies with one value; use .call({method!r}, ...)")
+            raise TypeError(f"{spec.path} returns a single value; use `.call({method!r}, ...)` instead")
         return self._stream(spec, bind_arguments(spec, (), arguments))
 
     def method(self, name: str) -> MethodSpec:
@@ -171,7 +171,10 @@ def _method(
 
 
 def _error(schema: Schema, definitions: Mapping[str, Schema]) -> type[Exception]:
-    """Create the class for a declared error. An error without fields takes positional arguments instead."""
+    """Create the exception class for a declared error.
+
+    If the error declares no fields, the class accepts positional arguments.
+    """
     if schema["type"]["kind"] != "ref":
         return _error_class(schema["name"], None)
     fields = definitions[schema["type"]["name"]]["fields"]

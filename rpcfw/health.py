@@ -1,7 +1,8 @@
 """`Health`, the service that reports the status of a server's services.
 
-It follows the gRPC health checking protocol: the empty name means the whole server, `check` of an unknown service
-raises NOT_FOUND, and `watch` of one sends SERVICE_UNKNOWN and continues, in case the service is added.
+The service follows the gRPC health checking protocol. An empty service name refers to the whole server. For an unknown
+service, `check` raises NOT_FOUND, while `watch` sends SERVICE_UNKNOWN and stays open in case the service is added
+later.
 """
 
 from __future__ import annotations
@@ -126,7 +127,10 @@ class Health:
 
     @local
     def end(self) -> None:
-        """Mark the server as shutting down. All services become NOT_SERVING, and watches end after reporting it."""
+        """Mark the server as shutting down.
+
+        All services become NOT_SERVING. Each open `watch` stream sends this status and then ends.
+        """
         self.ended = True
         self._changed.notify()
 

@@ -49,7 +49,7 @@ class ProbedRegistration(Protocol):
 
     @property
     def registered(self) -> asyncio.Event:
-        """Set as soon as the registry lists the server."""
+        """An event that is set as soon as the server is listed in the registry."""
         ...
 
 
@@ -70,7 +70,10 @@ class Check:
 
 
 class ServerChecks:
-    """The checks that `Probes` serves, without the HTTP server. Internal: `rpcfw run` serves them from a thread."""
+    """Runs the liveness and readiness checks of a server, without serving them over HTTP.
+
+    This class is internal. `rpcfw run` uses it to serve the probes from a separate thread.
+    """
 
     def __init__(
         self,
@@ -174,7 +177,10 @@ class Probes(ServerChecks):
 
     @property
     def address(self) -> str:
-        """The host and port, such as ``127.0.0.1:8080``. Once listening, this has the port that was actually bound."""
+        """The host and port of the probe server, such as ``127.0.0.1:8080``.
+
+        Once the server is listening, the address contains the port that was actually bound.
+        """
         return self._pages.address
 
     async def __aenter__(self) -> Self:
@@ -192,7 +198,7 @@ class Probes(ServerChecks):
 def probe_pages(
     listen: str, alive: Callable[[], Awaitable[list[Check]]], ready: Callable[[], Awaitable[list[Check]]]
 ) -> PageServer:
-    """Create the HTTP server that answers probes with the results of these functions. Internal."""
+    """Create the HTTP server that answers probe requests by calling the given check functions. For internal use."""
 
     async def answer(request: web.BaseRequest) -> web.Response:
         from aiohttp import web

@@ -158,7 +158,7 @@ class Client:
 
     @property
     def nodes(self) -> tuple[Node | Channel | DatagramChannel, ...]:
-        """The nodes of all services called so far, with the state that the balancer uses."""
+        """The nodes of every service that this client has called, including their load balancing state."""
         if self._sole is not None:
             return (self._sole,)
         assert self._cluster is not None
@@ -166,7 +166,7 @@ class Client:
 
     @property
     def channels(self) -> tuple[Channel | DatagramChannel, ...]:
-        """One channel per endpoint. A channel holds the connections that all services at the endpoint share."""
+        """The client's channels, one per endpoint. All services at an endpoint share its connections."""
         if self._sole is not None:
             return (self._sole,)
         assert self._cluster is not None
@@ -174,7 +174,7 @@ class Client:
 
     @property
     def event_counts(self) -> Mapping[tuple[EventKind, str], int]:
-        """The number of cluster events since the client was created, by kind and endpoint."""
+        """Counts of the cluster events since the client was created, grouped by event kind and endpoint."""
         return {} if self._cluster is None else self._cluster.counts
 
     def watch(self, interface: type) -> None:
@@ -268,7 +268,7 @@ class Client:
             if not has_transport(endpoint, self._transports):
                 known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, SCHEME]))
                 raise ValueError(
-                    f"{endpoint} needs a transport for {endpoint.scheme}://; this client has {known}"
+                    f"{endpoint} needs a transport for {endpoint.scheme}://, but this client only supports {known}"
                 )
         return endpoints
 
@@ -305,7 +305,10 @@ def _release(
     cluster: Cluster | None,
     registry: Registry | None,
 ) -> None:
-    """Close the connections of a client that was garbage collected without `close`, once its calls end."""
+    """Clean up a client that was garbage collected without being closed.
+
+    The connections are closed once the calls in progress have finished.
+    """
     if isinstance(sole, Channel):
         sole.let_go()
         return
@@ -317,7 +320,7 @@ def _release(
             return
         for end in (sole, cluster, registry):
             if end is not None:
-                loop.create_task(end.close())  # the future that it awaits keeps the task alive
+                loop.create_task(end.close())  # the task is kept alive by the future it awaits
 
     loop.call_later(after_s, look)
 
@@ -348,7 +351,8 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
             The client closes a registry that it opened from a URL, but not one passed as an object.
         timeout_s: the timeout for unary calls, unless the interface or the caller sets one. None disables it.
         balancer: selects the node for each call. Defaults to `PowerOfTwo`.
-        middleware: wraps every call. The first item is the outermost, and retries happen inside the last.
+        middleware: wraps every call. The first middleware is the outermost. Retries happen after the last middleware,
+            so each middleware sees a call only once.
         retry: the retry policy. Defaults to `Retry()`, and None disables retries. If you omit it, a `Retry` in
             `middleware` replaces the default, and an empty `middleware` list disables retries.
         options: connection settings and size limits.

@@ -39,7 +39,10 @@ class ReplyStream(Items):
 
 
 class _Reply:
-    """The batches of a reply. This is a separate object, so that tasks and tracebacks do not keep the stream alive."""
+    """The internal state of a `ReplyStream`, which reads the reply in batches.
+
+    The state is a separate object so that tasks and tracebacks do not keep the `ReplyStream` alive.
+    """
 
     cancel_safe = True
 
@@ -89,8 +92,8 @@ class _Reply:
     def interrupted(self) -> None:
         """Record that a read was cancelled.
 
-        The reader may read again. If the cancellation ends the task that created the stream, the call is closed,
-        because a reference to that task could keep the stream alive.
+        The reader may read again. However, if the cancellation ends the task that created the stream, the call is
+        closed. Otherwise, a reference to the finished task could keep the stream open.
         """
         self._interrupted = True
         maker = self._maker()
@@ -152,7 +155,7 @@ class _Reply:
         self._task = self._loop.create_task(self._relay(), name=f"rpcfw {self._path}")
 
     async def _relay(self) -> None:
-        """Make the call, and deliver each batch on request."""
+        """Make the call, and pass one batch of items to the reader each time the reader requests one."""
         outcome: BaseException = self._closed()
         try:
             self._items = await self._call()

@@ -110,13 +110,14 @@ class Stub(core.Stub):
         """Return a copy of this stub with the given call options. Omitted options keep their values.
 
         Args:
-            timeout_s: the timeout for each call in seconds, overriding the interface and the client. With 0 or a
-                negative fraction, as computed from a passed deadline, the call fails with DEADLINE_EXCEEDED. A negative
-                whole number such as -1 raises ValueError.
+            timeout_s: the timeout for each call in seconds, overriding the interface and the client. A value of 0 or a
+                negative non-integer is treated as an expired deadline, and the call fails with DEADLINE_EXCEEDED. A
+                negative whole number such as -1 raises ValueError.
             metadata: added to the stub's metadata and sent with each call. Names are lowercase, and values are `str` or
                 `bytes`. An existing name is overwritten, and None removes it.
             reply_metadata: a dict that receives the metadata of the server's reply.
-            route: records the decisions of routers, balancer, breakers and retries. Use it for a single call.
+            route: a `CallRoute` that records routing, load balancing, circuit breaker and retry decisions. Use a new
+                one for each call.
         """
         check_timeout(timeout_s, "with_options", may_have_passed=True)
         stub = copy.copy(self)
@@ -150,9 +151,9 @@ class Stub(core.Stub):
         )
 
     def _call_by_name(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[Any]:
-        """Make a call and name its coroutine, so that a "never awaited" warning shows the method.
+        """Make a call and name its coroutine after the method, so that "never awaited" warnings identify the method.
 
-        Only the first calls and calls in debug mode are named, because naming costs about 50 ns per call.
+        Setting the name costs about 50 ns per call, so it is only done for the first few calls and in debug mode.
         """
         loop = self._client.attach()
         self._loop = telling(loop) if ASKS_SYSTEM else loop
@@ -200,7 +201,7 @@ def with_options(
     """
     make = getattr(stub, "with_options", None)
     if make is None:
-        raise TypeError(f"{stub!r} is not a stub; create one with client.stub(Interface)")
+        raise TypeError(f"{stub!r} is not a stub; create a stub with `client.stub(Interface)`")
     copied: S = make(timeout_s=timeout_s, metadata=metadata, reply_metadata=reply_metadata, route=route)
     return copied
 
@@ -257,7 +258,7 @@ def _method(method: MethodSpec) -> Callable[..., Any]:
 
 
 def as_coroutine_function(function: F) -> F:
-    """Mark a function that returns an awaitable, so that `inspect` and `asyncio` report it as a coroutine function.
+    """Mark a function that returns an awaitable as a coroutine function, for `inspect` and `asyncio`.
 
     An `async def` wrapper would add a coroutine to every call, and report wrong arguments only when it is awaited.
     """
@@ -280,7 +281,9 @@ def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[s
     given = dict(zip(positional, arguments, strict=False))
     for name, value in named.items():
         if name not in names:
-            raise TypeError(f"{method.path} has no parameter {name!r}; it has ({', '.join(names)})")
+            raise TypeError(
+                f"{method.path} has no parameter {name!r}; its parameters are ({', '.join(names)})"
+            )
         if name in given:
             raise TypeError(f"{method.path} got {name!r} twice")
         given[name] = value

@@ -19,7 +19,7 @@ _END = object()
 
 
 class Pipe:
-    """A bounded queue of items from the event loop to a waiting thread."""
+    """A bounded queue that passes items from the event loop to another thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -64,7 +64,7 @@ class Feed:
 
     Generators, database cursors and similar iterables are read in the calling thread, because they may not work in
     another one. Iterables that may block indefinitely get a separate thread, so that the call can end while they wait.
-    These are objects with a file descriptor and iterators implemented as a class.
+    An iterable is assumed to block if it has a file descriptor or is an iterator implemented as a class.
 
     Args:
         items: the iterable.
@@ -103,7 +103,10 @@ class Feed:
         self._wanted.put(None)
 
     def serve(self) -> None:
-        """Fetch one item per request until `end` is called. Runs in the reading thread."""
+        """Fetch the next item each time the event loop requests one, until `end` is called.
+
+        This method runs in the thread that reads the iterable.
+        """
         while (wanted := self._wanted.get()) is not None:
             loop, asked = wanted
             item, error = _END, None

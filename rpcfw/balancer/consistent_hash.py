@@ -31,8 +31,8 @@ class ConsistentHash:
 
     The mapping depends only on node addresses and registered weights, so it is the same in every process and is not
     affected by warm-up. If a key's node is overloaded, the next node for that key is used. A node is overloaded if it
-    has at least `floor` calls in progress from this client and more than `bound` times its fair share by current
-    weight. Calls without a key go to the less busy of two random nodes.
+    has at least `floor` calls in progress from this client and more than `bound` times its fair share of the calls,
+    based on the current weights. Calls without a key go to the less busy of two random nodes.
 
     Args:
         key: A function that returns a call's key, such as `by_argument("user_id")` or `by_metadata("tenant")`.
@@ -89,7 +89,7 @@ class ConsistentHash:
         return self._best_with_room(table.nodes, scores)
 
     def _best_with_room(self, nodes: Sequence[Node], scores: Sequence[float]) -> Node:
-        """Return the highest-scoring node that is not overloaded. One always exists because `bound` >= 1."""
+        """Return the highest-scoring node that is not overloaded. Such a node always exists, because `bound >= 1`."""
         weights = [node.weight for node in nodes]
         in_flight = [node.in_flight for node in nodes]
         if sum(weights) <= 0:
@@ -104,7 +104,7 @@ class ConsistentHash:
         return nodes[scores.index(max(scores))]
 
     def _less_busy_of_two(self, nodes: Sequence[Node]) -> Node:
-        """Return the one of two random nodes that has fewer calls in progress relative to its weight."""
+        """Pick two random nodes, and return the node with fewer calls in progress relative to its weight."""
         count = len(nodes)
         one, other = nodes[int(self._random() * count)], nodes[int(self._random() * count)]
         if one.weight <= 0 and other.weight <= 0:
@@ -127,8 +127,8 @@ class IpHash:
     """A load balancer that uses consistent hashing on the caller's IP address.
 
     The address is the first entry of the `x-forwarded-for` metadata, from either the outgoing call or the current
-    incoming call. Without that metadata, the incoming call's peer address is used, and outside a handler, `own`. Peers
-    can forge the metadata, so set `forwarded=None` or a `bound` if you do not trust them.
+    incoming call. Without that metadata, the incoming call's peer address is used. Outside a handler, the `own`
+    argument is used. Peers can forge the metadata, so set `forwarded=None` or a `bound` if you do not trust them.
 
     Args:
         own: This client's address or name, used for calls made outside a handler. Defaults to a random value.
@@ -198,7 +198,7 @@ class _Table:
         self._mask = (2**64 - 1) * self._ones
         self._unpack = struct.Struct("<" + "Q8x" * count).unpack
         weights = [node.endpoint.weight for node in self.nodes]
-        # with equal weights the mixed seeds already have the right order, without a logarithm
+        # With equal weights, the hashes already sort correctly, so the logarithm is not needed.
         self._inverse = [1.0 / weight for weight in weights] if min(weights) != max(weights) else None
 
     def scores(self, key: int) -> Sequence[float]:

@@ -1,8 +1,8 @@
 """Load balancing based on the load that servers report.
 
 Heartbeats report the number of running handlers across all clients and the event loop lag, which a client cannot
-measure itself. The reports are seconds old and identical for all clients, so always picking the best node would
-overload it (Mitzenmacher, "How Useful Is Old Information?", 2000). Two random nodes are compared instead.
+measure itself. The reports are seconds old and identical for all clients, so always picking the least loaded node would
+overload that node (Mitzenmacher, "How Useful Is Old Information?", 2000). Two random nodes are compared instead.
 """
 
 from __future__ import annotations

@@ -57,7 +57,10 @@ class Node(Protocol):
 
     @property
     def reported(self) -> Mapping[str, float]:
-        """The load from the latest heartbeat: `running` handlers and event loop `lag_s`. Initially empty."""
+        """The load metrics from the node's most recent heartbeat, or an empty mapping before the first heartbeat.
+
+        `running` is the number of running handlers, and `lag_s` is the event loop lag in seconds.
+        """
         ...
 
     @property
@@ -94,7 +97,10 @@ class ClockAware(Protocol):
     """
 
     def use_clock(self, clock: Callable[[], float]) -> None:
-        """Set the clock, a function that returns seconds. Called again if the client moves to another event loop."""
+        """Set the function that returns the current time in seconds.
+
+        This method is called again if the client moves to another event loop.
+        """
         ...
 
 
@@ -111,7 +117,7 @@ def loop_time() -> float:
 
 
 def pick_weighted(nodes: Sequence[Node], random: Callable[[], float]) -> Node:
-    """Return a random node in proportion to the weights, or uniformly if all weights are 0."""
+    """Pick a random node with a probability proportional to its weight, or uniformly if all weights are 0."""
     bounds = list(accumulate([node.weight for node in nodes]))
     if bounds[-1] <= 0:
         return nodes[int(random() * len(nodes))]

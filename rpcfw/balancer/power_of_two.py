@@ -2,7 +2,8 @@
 
 Comparing two random nodes is nearly as good as comparing all of them, and it keeps clients from all choosing the same
 node (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001). The load is Finagle's peak EWMA
-latency multiplied by the calls in progress. The forced pick after 3 idle seconds comes from go-kratos (selector/p2c).
+latency multiplied by the calls in progress. The rule that picks a node once it has been idle for 3 seconds comes from
+go-kratos (selector/p2c).
 """
 
 from __future__ import annotations
@@ -88,7 +89,9 @@ class PowerOfTwo:
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """Return all ordered pairs of a small sequence that is passed repeatedly, or an empty sequence otherwise.
+        """Return the precomputed pairs of `nodes`, or an empty sequence if there are none.
+
+        Pairs are only precomputed for a small sequence that is passed repeatedly.
 
         Calls to other services and calls that are restricted to some nodes use different sequences.
         """
@@ -109,19 +112,22 @@ class PowerOfTwo:
         """Draw two random nodes without using precomputed pairs."""
         count, drawn = len(nodes), self._bits(2 * _BITS)
         first = (drawn >> _BITS) * count >> _BITS
-        # one of the other nodes; a negative index counts from the end
+        # Pick one of the remaining nodes. A negative index counts from the end.
         second = first - 1 - ((drawn & _LOW) * (count - 1) >> _BITS)
         one, two = nodes[first], nodes[second]
         return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, better: Node, worse: Node) -> Node:
-        """Return the less loaded of two nodes, or the other one if it has been idle for `force_s`."""
+        """Return the less loaded of two nodes.
+
+        If the more loaded node has been idle for `force_s` seconds, return that node instead.
+        """
         now = self._clock()
         load, other = _load(better, now), _load(worse, now)
         if other < load:
             better, worse, load, other = worse, better, other, load
         one, two = better.statistics, worse.statistics
-        if other == math.inf:  # weight 0: it gets no calls
+        if other == math.inf:  # a node with weight 0 receives no calls
             if load == math.inf:
                 return self._pick_weighted(nodes, call, better)
         elif max(two.picked_at, two.seen_at) + self._force_s <= now:

@@ -1,6 +1,6 @@
 """Round-robin load balancing.
 
-The balancer picks the node that has had the fewest turns. While the node sequence stays the same, this is simply the
+The balancer picks the node that has been picked least often. While the node sequence stays the same, this is simply the
 next position in a list. Retries and routers exclude some nodes, so those calls use per-node counts instead.
 """
 
@@ -55,7 +55,7 @@ class _Rotation:
     """The round-robin state of one service.
 
     Attributes:
-        nodes: The sequence that has been passed repeatedly. Reset when a different sequence is passed.
+        nodes: The cached node sequence. It is reset when the balancer receives a different sequence.
         order: The nodes in rotation order.
         position: The negative index of the next node. The round ends when it reaches 0.
         rounds: The number of completed rounds.
@@ -77,7 +77,10 @@ class _Rotation:
         return -len(self.order)
 
     def skip_unavailable(self) -> Node:
-        """Skip to the next available node. If there is none, return the node with the fewest turns."""
+        """Advance to the next available node and return it.
+
+        If no node is available, return the node that has been picked least often.
+        """
         for _ in self.order:
             node = self.order[self.position]
             self.position = self.position + 1 or self.begin_round()
@@ -86,7 +89,7 @@ class _Rotation:
         return self.pick(self.nodes)
 
     def pick(self, nodes: Sequence[Node]) -> Node:
-        """Scan all nodes and return the available one with the fewest turns."""
+        """Scan all nodes and return the available node that has been picked least often."""
         self._settle()
         counts = self._counts
         had = [counts.get(node, -1) for node in nodes]
@@ -111,7 +114,7 @@ class _Rotation:
         return picked
 
     def _settle(self) -> None:
-        """Convert the current position back into per-node counts."""
+        """Convert the current position in the rotation into a pick count for each node."""
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):

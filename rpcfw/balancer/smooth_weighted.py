@@ -44,7 +44,7 @@ class SmoothWeighted:
 
 
 class _Credit:
-    """The credit of one node."""
+    """A node's current credit in the smooth weighted round-robin algorithm."""
 
     __slots__ = ("amount",)
 
@@ -53,7 +53,7 @@ class _Credit:
 
 
 class _Credits:
-    """The node credits of one service."""
+    """The round-robin credits of all nodes of one service."""
 
     __slots__ = ("_credits", "_left", "_nodes", "_older", "_recent", "_rotation")
 

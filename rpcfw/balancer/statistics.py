@@ -69,7 +69,7 @@ class Statistics(NodeLoad):
         known_s, seen_at = self.peak_s, self.seen_at
         if latency_s >= known_s:
             self.peak_s = latency_s
-        elif now != seen_at:  # several calls may end at the same time of the loop
+        elif now != seen_at:  # several calls may finish at the same event loop time
             self.peak_s = latency_s + (known_s - latency_s) * _exp((seen_at - now) / self.decay_s)
         self.seen_at = now
 
@@ -107,7 +107,7 @@ class Statistics(NodeLoad):
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:
-        """Return the current, incomplete bucket."""
+        """Return the current bucket of the sliding window, which is still being filled."""
         good, bad = self.successes - self._successes_before, self.failures - self._failures_before
         return self._bucket, good, bad, self.total_s - self._total_before_s
 
@@ -117,7 +117,7 @@ class Statistics(NodeLoad):
         self._total_before_s = self.total_s
 
     def _turn(self, now: float) -> None:
-        """Start the bucket that contains `now`."""
+        """Advance the sliding window to the bucket that contains `now`."""
         number = int(now / self._bucket_s)
         self._buckets = [
             bucket for bucket in (*self._buckets, self._present()) if bucket[0] > number - BUCKETS

@@ -1,4 +1,7 @@
-"""Circuit breaker policies. They do no I/O and read no clock. The cluster creates one per node or method."""
+"""Circuit breaker policies. The cluster creates one breaker per node or method.
+
+Breakers perform no I/O, and take the current time as an argument.
+"""
 
 from rpcfw.breaker.adaptive_throttle import Adaptive, AdaptiveThrottle
 from rpcfw.breaker.circuit import Recovery

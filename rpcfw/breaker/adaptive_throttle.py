@@ -19,7 +19,8 @@ class AdaptiveThrottle:
 
     A call is rejected with probability `max(0, (requests - k * accepts) / (requests + 1))`. `requests` counts finished
     and locally rejected calls, and `accepts` counts calls that did not fail. The breaker never opens fully, so it
-    notices when the node recovers. Its state is half-open while it is throttling. All calls receive the same ticket.
+    notices when the node recovers. Its state is half-open while it is throttling. `enter()` returns the same ticket for
+    every allowed call.
 
     This breaker is designed for overloaded nodes, so use it with `is_failure_or_overload`.
 

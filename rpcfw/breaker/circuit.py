@@ -61,13 +61,14 @@ DEFAULT_RECOVERY = Recovery()
 class Circuit:
     """Base class for circuit breakers. A subclass counts outcomes in `leave()` and calls `open()`.
 
-    While the circuit is closed, all calls share one ticket. Each probe gets a new ticket, and so does each new closed
-    period. This lets the breaker ignore replaced probes and calls that started before the last state change.
+    `enter()` returns a ticket number for each allowed call. While the circuit is closed, all calls share one ticket. A
+    new ticket is issued for each probe call and each time the circuit closes. This lets the breaker ignore replaced
+    probes and calls that started before the last state change.
 
     Attributes:
         closed: Whether the circuit is closed.
         needs_successes: Whether `leave()` must be called for successful calls while the circuit is closed. If false,
-            those calls can be skipped.
+            the caller may skip `leave()` for successful calls.
         ticket: The shared ticket while closed, otherwise the ticket of the latest probe.
         listener: The function to call on each state change.
     """
@@ -94,7 +95,7 @@ class Circuit:
         self._rng = rng  # created lazily, since most circuits never open
         self._half_open = False
         self._retry_at = 0.0
-        self._openings = 0  # since it was last closed
+        self._openings = 0  # times the circuit has opened since it last closed
         self._successes = 0
         self._probes: dict[int, float] = {}  # ticket -> timeout time, earliest first
 
@@ -129,7 +130,10 @@ class Circuit:
         return self.ticket
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """Record a call that did not start in the current closed period. Only probes are counted."""
+        """Record the outcome of a call that did not start since the circuit last closed.
+
+        Only the outcomes of probe calls affect the state.
+        """
         if self._probes.pop(ticket, None) is None or failed is None:
             return
         if failed:

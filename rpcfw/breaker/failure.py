@@ -45,7 +45,7 @@ def failure_codes(*codes: Code) -> FailureClassifier:
         if not isinstance(error, RpcError):
             return None  # cancelled, or an error in this process
         if error.origin is Origin.LOCAL and error.executed is False:
-            return None  # it never left this process
+            return None  # the call was never sent
         if error.code in failing:
             return True
         return False if error.origin is Origin.REMOTE and error.code not in neither else None

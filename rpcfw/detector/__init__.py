@@ -1,4 +1,7 @@
-"""Failure detection based on heartbeats and call outcomes. The detectors do no I/O and read no clock."""
+"""Failure detection based on heartbeats and call outcomes.
+
+The detectors perform no I/O, and take the current time as an argument.
+"""
 
 from rpcfw.detector.heartbeat_timeout import HeartbeatTimeout, Misses
 from rpcfw.detector.outlier import EjectionDecision, Judgement, Outlier, OutlierRules

@@ -36,7 +36,7 @@ class HeartbeatTimeout:
         if misses is not None:
             if max_missed_heartbeats not in (_MISSED, misses):
                 raise TypeError(
-                    f"HeartbeatTimeout() got max_missed_heartbeats and misses={misses!r}, which is its older name: "
+                    f"HeartbeatTimeout() got max_missed_heartbeats and misses={misses!r}, which set the same option: "
                     "leave misses out"
                 )
             max_missed_heartbeats = misses
@@ -59,7 +59,7 @@ class HeartbeatTimeout:
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = (now - self._heard_at) / self._span_s
-        # decided by the deadline, since rounding could put the share on the other side of 1
+        # Compare with the deadline, because rounding could push the fraction above or below 1.
         return max(1.0, share) if now >= self._deadline else min(_BELOW_ONE, share)
 
     def deadline(self) -> float:

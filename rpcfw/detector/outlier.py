@@ -29,8 +29,9 @@ class OutlierRules:
         ejection_s: The base ejection time, which is multiplied by the node's number of recent ejections. That number
             decreases by one for each interval with a successful call.
         max_ejection_s: The maximum ejection time.
-        max_ejected: The maximum fraction of nodes that can be ejected at once. With two or more nodes, one can always
-            be ejected, but never all. The default is higher than gRPC's 10% to suit small clusters.
+        max_ejected: The maximum fraction of nodes that can be ejected at once. With two or more nodes, at least one
+            node can be ejected and at least one always remains. The default is higher than gRPC's 10% to suit small
+            clusters.
         success_rate_stdev: Eject a node whose success rate is more than this many standard deviations below the mean.
             Use `None` to disable this check.
         success_rate_margin: The minimum difference from the mean success rate, from 0 to 1. This prevents ejection for
@@ -109,9 +110,9 @@ Judgement = EjectionDecision  # the older name
 
 
 class NodeRecord:
-    """A node's call counts since the last comparison, its consecutive failures and its number of ejections.
+    """A node's outlier detection counters: calls in the current interval, consecutive failures and ejections.
 
-    Calls to an ejected node are not counted, so it is left out of comparisons.
+    Calls to an ejected node are not counted, so the node is excluded from comparisons.
     """
 
     __slots__ = ("bad", "good", "streak", "times", "total_s")

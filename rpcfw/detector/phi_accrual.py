@@ -24,7 +24,7 @@ class PhiAccrual:
     """A failure detector that adapts to the observed intervals between heartbeats.
 
     The suspicion level is phi divided by `threshold`. Report only periodic heartbeats, because the detector learns
-    their intervals. An interval that reaches the threshold is treated as an outage and is not learned.
+    their intervals. An interval that reaches the threshold is treated as an outage and is excluded from the statistics.
 
     Args:
         interval_s: The initial estimate of the time between heartbeats, in seconds.
@@ -107,7 +107,7 @@ class PhiAccrual:
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = self.phi(now) / self._threshold
-        # decided by the deadline, since rounding could put phi on the other side of 1
+        # Compare with the deadline, because rounding could push the result above or below 1.
         return max(1.0, share) if now >= self._deadline else min(_BELOW_ONE, share)
 
     def deadline(self) -> float:
@@ -115,7 +115,10 @@ class PhiAccrual:
         return self._deadline
 
     def phi(self, now: float) -> float:
-        """Return -log10 of the probability that a healthy node is silent this long, or 0 before the first heartbeat."""
+        """Return phi, which is -log10 of the probability that a healthy node would be silent for this long.
+
+        Returns 0 before the first heartbeat.
+        """
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         return _nines((now - self._heard_at - self._mean_s - self._pause_s) / self._std_s)
@@ -138,7 +141,7 @@ class PhiAccrual:
         self._derive()
 
     def _sum_up(self) -> None:
-        """Recompute the sums, so that rounding errors do not accumulate."""
+        """Recompute the running sums of the heartbeat intervals, so that rounding errors do not accumulate."""
         differences = [interval_s - self._expected_s for interval_s in self._intervals]
         self._sum = math.fsum(differences)
         self._squares = math.fsum(difference * difference for difference in differences)
@@ -156,7 +159,7 @@ def _nines(y: float) -> float:
     if y < _FAR:
         return 0.0 - math.log10(math.erfc(y / math.sqrt(2)) / 2)
     z = 1.0 / (y * y)
-    # the asymptotic series of the tail, which is exact enough there
+    # Use the asymptotic series, which is accurate this far into the tail.
     return (
         y * y / 2 + math.log(y * math.sqrt(2 * math.pi)) - math.log1p(z * (-1 + z * (3 - 15 * z)))
     ) / _LN_10

@@ -22,7 +22,7 @@ class RetryBudget(PendingDeposits):
     Each call adds `ratio` tokens, and each retry that reaches a server takes one. If every call fails, servers receive
     at most `1 + ratio` times the original traffic, plus the initial reserve.
 
-    Several middleware, such as `Retry` and `Hedge`, can share a budget. Only the one that makes the first attempts
+    Middleware such as `Retry` and `Hedge` can share a budget. Only the middleware that makes the first attempts
     should call `deposit()`, so that no call is counted twice.
 
     Args:
@@ -54,7 +54,7 @@ class RetryBudget(PendingDeposits):
 
     def __init__(self, ratio: float = 0.1, *, reserve: float = 50.0, window_s: float = 10.0) -> None:
         if not 0 <= ratio < math.inf:
-            raise ValueError(f"ratio={ratio!r} must be 0 or more: retries per call, such as 0.1")
+            raise ValueError(f"ratio={ratio!r} must be 0 or more; pass the retries per call, such as 0.1")
         if not reserve >= 0:
             raise ValueError(f"reserve={reserve!r} must be 0 or more retries")
         if not 0 < window_s < math.inf:
@@ -100,20 +100,23 @@ class RetryBudget(PendingDeposits):
         return max(self.reserve, self.ratio * (self._past + self._current + self.untold))
 
     def tokens(self, now: float) -> float:
-        """Return the number of retries that are currently allowed."""
+        """Return the number of tokens in the bucket, which is the number of retries currently allowed."""
         if now >= self._next:
             self._turn(now)
         self._settle()
         return self._tokens
 
     def _settle(self) -> None:
-        """Add the tokens for pending deposits. The result is the same as adding them one at a time."""
+        """Add the tokens for all calls that have been counted but not yet deposited.
+
+        The result is the same as depositing each call separately.
+        """
         calls, self.untold = self.untold, 0
         self._current += calls
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)
 
     def _turn(self, now: float) -> None:
-        """Start the next bucket and drop the expired ones. Pending deposits count towards the new bucket."""
+        """Advance the sliding window and drop expired buckets. Pending deposits count towards the new bucket."""
         behind_s = now - self._next
         passed = 1 + int(min(behind_s / self._part_s, _PARTS))
         counts = [*self._counts, self._current, *[0] * (passed - 1)]

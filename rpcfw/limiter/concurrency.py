@@ -1,7 +1,7 @@
 """Concurrency slots with a priority queue for waiting calls.
 
-This module does no I/O and reads no clock. Waiting calls are woken by a callback, by priority and then in arrival
-order.
+This module performs no I/O and does not read the clock. Waiting calls are woken through a callback, in order of
+priority and then of arrival.
 """
 
 from __future__ import annotations
@@ -110,9 +110,9 @@ class Concurrency:
         return self._ceilings[priority]
 
     def enter(self, priority: Priority = _NORMAL) -> bool:
-        """Take a slot and return whether one was free.
+        """Try to acquire a slot, and return whether it was acquired.
 
-        This never overtakes a waiting call of equal or higher priority.
+        A call never acquires a slot ahead of a waiting call with equal or higher priority.
         """
         if priority is _CRITICAL and not self._has_critical:
             self._has_critical = True
@@ -158,7 +158,7 @@ class Concurrency:
         return ticket
 
     def give_up(self, ticket: Ticket, now: float) -> None:
-        """Leave the queue. If the ticket was already granted, its slot goes to the next call."""
+        """Remove a ticket from the queue. If the ticket was already granted a slot, pass the slot to the next call."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
             self._admit()  # calls of a lower priority may have waited behind this one

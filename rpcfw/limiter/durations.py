@@ -47,7 +47,7 @@ class Durations:
             self.quantile_s = sorted(durations)[int(self._share * len(durations))] or _MEASURED_AS_0_S
 
     def expected_s(self, now: float) -> float:
-        """Return the quantile, or 0 if the samples have expired."""
+        """Return the expected call duration in seconds (the configured quantile), or 0 if the samples have expired."""
         return self.quantile_s if now - self._at <= self._max_age_s else 0.0
 
     def forget(self) -> None:

@@ -207,7 +207,10 @@ class Gradient:
         self._forget_window()
 
     def _update_floor(self, known: _Latency, now: float) -> None:
-        """Lower the no-load latency towards the measured mean. Raise it only if calls are running one at a time."""
+        """Move the estimate of the no-load latency towards the measured mean.
+
+        The estimate only increases while calls are running one at a time.
+        """
         known.batch += known.count
         known.batch_s += known.total_s
         mean_s = known.batch_s / known.batch
@@ -239,7 +242,10 @@ class Gradient:
         return max(float(self.min_limit), min(float(self.max_limit), limit))
 
     def _begin_probe(self, now: float, needed: float, rtt_s: float) -> None:
-        """Lower the limit to about half of the calls that the present throughput needs."""
+        """Start measuring the no-load latency.
+
+        The limit is temporarily lowered to about half of the concurrency that the current throughput requires.
+        """
         self._probing = True
         self._limit_before = self._limit
         self._limit = max(float(self.min_limit), self._limit / 4, min(self._limit, needed) / 2)

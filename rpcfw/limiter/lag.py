@@ -1,6 +1,7 @@
 """Measures event loop lag, which is the delay between a timer's scheduled and actual time.
 
-When handlers are CPU-bound, other calls wait before they are counted as in progress. Only the lag reveals this.
+When CPU-bound handlers block the loop, new calls wait without being counted as in progress. The lag is the only sign of
+this kind of overload.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class LagMeter:
         self._reset()
 
     def touch(self) -> None:
-        """Measure for at least one more interval."""
+        """Keep the meter running for at least one more interval, starting it if necessary."""
         self._touched = True
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # the meter is stopped or was running on another loop

@@ -26,6 +26,7 @@ def refusal(call: Call, why: str, retry_after_s: float = math.nan) -> RpcError:
 def has_run_out(call: Call, began_at: float, now: float) -> bool:
     """Return whether a call that started at `began_at` has reached or nearly reached its deadline.
 
-    The client's deadline expires slightly earlier because of network latency, so its RESET frame arrives first.
+    Because of network latency, the deadline expires slightly earlier on the client than on the server. The client may
+    therefore cancel the call with a RESET frame just before the server's deadline.
     """
     return now >= call.deadline - (call.deadline - began_at) * _EARLY  # NaN without a deadline

@@ -34,7 +34,7 @@ class TokenBucket:
 
     def __init__(self, rate_per_s: float, burst: float | None = None) -> None:
         if not 0 < rate_per_s < math.inf:
-            raise ValueError(f"rate_per_s={rate_per_s!r} must be more than 0 tokens a second, and finite")
+            raise ValueError(f"rate_per_s={rate_per_s!r} must be more than 0 and finite")
         burst = max(1.0, rate_per_s) if burst is None else burst
         if not 1 <= burst < math.inf:
             raise ValueError(f"burst={burst!r} must be at least 1 token, and finite")

@@ -17,15 +17,16 @@ GENERATION = 4096
 
 
 def weighted(nodes: Sequence[Node]) -> Sequence[Node]:
-    """Return the nodes with a positive registered weight, or all nodes if there are none."""
+    """Return the nodes with a positive registered weight, or all nodes if no node has a positive weight."""
     found = [node for node in nodes if node.endpoint.weight > 0]
     return nodes if len(found) in (0, len(nodes)) else found
 
 
 class Derived(Generic[T]):
-    """Caches the result of `make` for each of the last `MAX_SEQUENCES` sequences, by identity.
+    """A cache of the results of `make(nodes)` for the last `MAX_SEQUENCES` node sequences, keyed by identity.
 
-    Every `GENERATION` uses, all but the current sequence are dropped, so that removed nodes are freed.
+    After every `GENERATION` lookups, all entries except the current one are evicted, so that removed nodes can be
+    garbage collected.
     """
 
     __slots__ = ("_known", "_left", "_make")

@@ -64,7 +64,8 @@ class Canary:
     are used, so calls succeed both before and after a rollout. Nodes with a registered weight of 0 are ignored.
 
     Calls with the same key always get the same version, and keys stay on a new version as its fraction grows. If you
-    list several versions, only increase the last one. Changing a fraction moves keys between the versions after it.
+    list several versions, only increase the fraction of the last version. Changing an earlier fraction reassigns keys
+    among the versions listed after it.
 
     Args:
         shares: Exact versions mapped to their fraction of calls. Each is from 0 to 1, and the total is at most 1.
@@ -90,7 +91,7 @@ class Canary:
                 raise ValueError(f"Canary: the share of {version!r} is {share!r}; it must be from 0 to 1")
         if not shares or sum(shares.values()) > 1 + 1e-9:
             raise ValueError(
-                f"Canary: the shares {dict(shares)!r} must name a version, and add up to at most 1"
+                f"Canary: the shares {dict(shares)!r} must not be empty and must add up to at most 1"
             )
         self._shares = dict(shares)
         self._key = key

@@ -14,8 +14,8 @@ from rpcfw.router.derived import Derived, weighted
 class PreferZone:
     """A router that keeps calls in the client's zone as long as that zone has enough nodes.
 
-    Otherwise, calls can go to any node. Routers only see available nodes, so the zone is compared with the average
-    number of available nodes per zone. Only nodes with a positive registered weight are counted.
+    Otherwise, calls can go to any node. Routers only see available nodes, so the number of available nodes in the
+    client's zone is compared with the average per zone. Only nodes with a positive registered weight are counted.
 
     Args:
         zone: The zone of this client.
@@ -57,7 +57,7 @@ class PreferZone:
         return near
 
     def _choose(self, nodes: Sequence[Node]) -> tuple[Sequence[Node], str]:
-        """Return the nodes to use and, if the zone has too few, an explanation."""
+        """Return the eligible nodes, with an explanation if the client's zone has too few nodes."""
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]

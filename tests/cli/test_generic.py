@@ -117,9 +117,9 @@ async def test_wrong_arguments_and_the_wrong_kind_of_call_are_mistakes_of_the_pr
         stub.call("take", itm={})
     with pytest.raises(TypeError, match="is missing the argument 'item'"):
         stub.call("take")
-    with pytest.raises(TypeError, match=r"use \.stream\('watch'"):
+    with pytest.raises(TypeError, match=r"use `\.stream\('watch'"):
         stub.call("watch", count=1)
-    with pytest.raises(TypeError, match=r"use \.call\('take'"):
+    with pytest.raises(TypeError, match=r"use `\.call\('take'"):
         stub.stream("take", item={})
 
 

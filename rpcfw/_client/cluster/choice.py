@@ -1,4 +1,7 @@
-"""Node selection: applies routers, circuit breakers, earlier attempts and the balancer, in that order.
+"""Node selection for calls that cannot use the fast path.
+
+The candidates are filtered by the routers, the circuit breakers and the call's earlier attempts, in that order. The
+balancer then picks one of the remaining nodes.
 
 This path handles calls that are retried, routed or traced, and all calls while a breaker is not closed. If a call has a
 `CallRoute`, each decision is recorded there. `known_nodes` provides the candidates.
@@ -38,7 +41,7 @@ class Choice:
             if not routed:
                 raise unavailable(
                     f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} for "
-                    f"{call.method.path}; check its rule and the labels and versions in the registry",
+                    f"{call.method.path}; check the router's settings and the registered labels and versions",
                     {},
                 )
             nodes = routed

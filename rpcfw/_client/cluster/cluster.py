@@ -1,4 +1,6 @@
-"""The handler of a multi-node client. It owns one pool per service and one peer per endpoint, and watches the registry.
+"""The call handler of a client with multiple nodes.
+
+The handler owns one pool per service and one peer per endpoint, and watches the registry for changes.
 
 `pool` selects nodes for calls, and `peer` tracks reachability. As in Finagle, the balancer is itself a service.
 """
@@ -50,7 +52,7 @@ class Cluster(RetryableHandler):
         source: a registry, or endpoints that each provide every service.
         balancer: selects a node for each call.
         options: settings for monitoring and selecting nodes.
-        shared: state shared by all connections. The cluster tightens some of its options.
+        shared: state shared by all connections. The cluster overrides some connection options with stricter values.
         transports: the transport for each scheme. Nodes with other schemes are ignored.
     """
 
@@ -100,7 +102,10 @@ class Cluster(RetryableHandler):
     attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # accepts any cluster
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that cannot use the fast path because it has a route, streams, or must wait for a node."""
+        """Make a call that cannot use the fast path.
+
+        This applies to streaming calls, calls that have a `CallRoute`, and calls that must wait for an available node.
+        """
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
         named = route.pinned if route is not None and route.redirects else None
@@ -109,19 +114,19 @@ class Cluster(RetryableHandler):
         return pool.call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Resend a call that was never sent or was withdrawn from a stalled node."""
+        """Resend a call that was never sent, or that was withdrawn from an unresponsive node."""
         if isinstance(error, Abandoned):
             call = moved(call, error, asyncio.get_running_loop().time())
         return self.call_with_routing(call, recover)
 
     @property
     def peers(self) -> tuple[Peer, ...]:
-        """The peers, one per endpoint."""
+        """The cluster's `Peer` objects, one for each endpoint."""
         return tuple(self._peers.values())
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """All nodes of the services called so far."""
+        """The nodes of every service that this client has called."""
         return tuple(node for pool in self._pools.values() for node in pool.nodes.values())
 
     def watch(self, service: str) -> None:
@@ -135,7 +140,7 @@ class Cluster(RetryableHandler):
         await self._pools[service].ready(count)
 
     async def close(self) -> None:
-        """Close all connections and watches. Calls in progress fail with UNAVAILABLE."""
+        """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""
         self._closed = True
         self._silence.close()
         tasks = [*self._watching.values(), *self._leaving]
@@ -158,7 +163,10 @@ class Cluster(RetryableHandler):
     # Methods used by pools
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """Return the peer for an endpoint and increment its use count. Returns None if no transport supports it."""
+        """Return the peer for an endpoint and increment its reference count.
+
+        Returns None if no transport supports the endpoint's scheme.
+        """
         if not self._supports(endpoint):
             if endpoint.address not in self._ignored_addresses and len(self._ignored_addresses) < 1000:
                 self._ignored_addresses.add(endpoint.address)
@@ -181,7 +189,7 @@ class Cluster(RetryableHandler):
         return has_transport(endpoint, transports) and "tcp" in transports
 
     def release(self, peer: Peer) -> None:
-        """Decrement a peer's use count. At zero, the peer closes after its calls have finished."""
+        """Decrement a peer's reference count. When the count reaches zero, the peer closes after its calls finish."""
         peer.uses -= 1
         if peer.uses == 0 and not self._closed:
             self._peers.pop(peer.address, None)
@@ -239,7 +247,10 @@ class Cluster(RetryableHandler):
                 await asyncio.sleep(_WATCH_AGAIN_S)
 
     async def _check_registry(self, registry: Registry) -> None:
-        """Poll the registry's problem, which its watches do not report, and request new lists for outdated pools."""
+        """Periodically check whether the registry is reachable, and refresh node lists that may be outdated.
+
+        Polling is necessary because registry watches do not report connection problems.
+        """
         while True:
             self._report_registry_state(registry)
             if self._resolver is not None:
@@ -264,7 +275,10 @@ class Cluster(RetryableHandler):
             self.emit(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "reachable again"))
 
     def _look(self, now: float, late_s: float) -> None:
-        """Detect peers that have stalled or recovered. `late_s` is how long this process was just paused."""
+        """Detect peers that have stopped or resumed responding.
+
+        If this process was just paused, `late_s` is the length of the pause in seconds.
+        """
         if late_s > LOOK_S:
             for node in self.nodes:
                 node.paused(now)

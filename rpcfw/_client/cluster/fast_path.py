@@ -24,7 +24,7 @@ _UNARY = CallKind.UNARY
 
 
 class Nodes(Repeater, Protocol):
-    """The part of a cluster that the fast path uses.
+    """The cluster interface that the fast path requires.
 
     Attributes:
         fast_paths: the fast path of each service whose calls currently need no routing.
@@ -33,12 +33,15 @@ class Nodes(Repeater, Protocol):
     fast_paths: dict[str, FastPath]
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that cannot use the fast path because it has a route, streams, or must wait for a node."""
+        """Make a call that cannot use the fast path.
+
+        This applies to streaming calls, calls that have a `CallRoute`, and calls that must wait for an available node.
+        """
         ...
 
 
 async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) -> Any:
-    """Make a call on one node of its service. If the call fails, `recover` decides the outcome.
+    """Select a node and send the call to it. Failures are handled by `recover`.
 
     The node is selected when the coroutine starts, which may be long after it was created.
     """

@@ -1,7 +1,8 @@
-"""Failover from stalled nodes: withdraws their calls so that another node can handle them.
+"""Failover for calls that are waiting on a stalled (unresponsive) node.
 
-Only idempotent calls are withdrawn, and only within a budget. Other calls wait for their reply or for the connection to
-close. If nodes stall repeatedly, all calls wait: this indicates overload, which more calls would make worse.
+Only idempotent calls are moved to another node, and a retry budget limits their number. Other calls wait for their
+reply or for the connection to close. If nodes stall repeatedly, no calls are moved, because repeated stalls indicate
+overload and resending calls would make it worse.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ from rpcfw.limiter import RetryBudget
 
 
 class Handover:
-    """Withdraws a service's calls from stalled nodes. A call moves only once, since the next node may just be slow."""
+    """Moves the calls of one service from stalled nodes to other nodes.
+
+    Each call is moved at most once, because the second node may be slow rather than unresponsive.
+    """
 
     __slots__ = ("_answered", "_budget", "_service")
 
@@ -29,7 +33,9 @@ class Handover:
         self._answered = 0  # calls already deposited in the budget
 
     def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Fail the attempts on the `stalled` nodes with `Abandoned`, or with `Unsent` if they were still queued.
+        """Abort the attempts that are waiting on the `stalled` nodes, so that they can be resent to other nodes.
+
+        An attempt fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
 
         `nodes` contains all nodes of the service.
         """
@@ -51,7 +57,7 @@ class Handover:
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:
-    """Return the call to send to the next node, with the move recorded in its route."""
+    """Record in the call's route that the call is failing over to another node, and return the updated call."""
     route = call.route
     if route is None:
         route = CallRoute()

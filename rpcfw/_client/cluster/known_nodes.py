@@ -1,6 +1,6 @@
 """Tracks the nodes of one service: which are registered, which are ejected, and which accept calls.
 
-This state is recomputed on changes, not on each call. `pool` sends calls to the nodes.
+This state is recomputed on changes, not on each call. The `pool` module sends calls to the nodes.
 """
 
 from __future__ import annotations
@@ -39,11 +39,14 @@ class PoolOwner(Protocol):
     fast_paths: dict[str, FastPath]
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """Return the peer for an endpoint and increment its use count. Returns None if no transport supports it."""
+        """Return the peer for an endpoint and increment its reference count.
+
+        Returns None if no transport supports the endpoint's scheme.
+        """
         ...
 
     def release(self, peer: Peer) -> None:
-        """Decrement a peer's use count, and close the peer at zero."""
+        """Decrement a peer's reference count, and close the peer when the count reaches zero."""
         ...
 
     def emit(self, event: ClusterEvent) -> None:
@@ -64,7 +67,7 @@ class KnownNodes:
     """
 
     def __init__(self, service: str, owner: PoolOwner) -> None:
-        """Start with no nodes."""
+        """Initialize an empty set of nodes."""
         self.service = service
         self.nodes: dict[str, Node] = {}
         self._owner = owner
@@ -123,17 +126,20 @@ class KnownNodes:
         self._refresh()
 
     def may_be_outdated(self) -> bool:
-        """Return whether the registry lists no node, or one that is unavailable and may have been replaced."""
+        """Return whether the node list may be outdated.
+
+        This is the case if the list is empty, or if a listed node is unavailable and may have been replaced.
+        """
         listed = [node for node in self.nodes.values() if node.unlisted_at is None]
         return self._known and (not listed or any(self.is_unavailable(node.peer) for node in listed))
 
     def is_unavailable(self, peer: Peer) -> bool:
-        """Return whether a peer is a node of this service that is down, draining, stalled or unhealthy."""
+        """Return whether the peer belongs to this service and is down, draining, stalled or unhealthy."""
         is_lost = (peer.attempted and not peer.up) or peer.stalled or self.service in peer.unhealthy
         return is_lost and peer.address in self.nodes
 
     def changed(self, peer: Peer) -> None:
-        """Schedule a refresh after a peer changed state."""
+        """Schedule a refresh of the eligible nodes after a peer's state has changed."""
         if peer.address in self.nodes:
             self._refresh_soon()
 
@@ -169,7 +175,10 @@ class KnownNodes:
         self._apply(back)
 
     def _refresh_soon(self) -> None:
-        """Refresh before the next call or in the next loop iteration. Several changes cause only one refresh."""
+        """Schedule a refresh of the eligible nodes.
+
+        The refresh runs before the next call or in the next event loop iteration. Multiple changes share one refresh.
+        """
         if not self._stale and not self._closed:
             self._stale = True
             self._leave_fast_path()
@@ -222,7 +231,10 @@ class KnownNodes:
         self._waiting.notify()
 
     def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
-        """Withdraw calls from stalled nodes and return the other nodes, or all nodes if no other one can reply."""
+        """Withdraw pending calls from stalled nodes, and return the nodes that are not stalled.
+
+        If every node is stalled or supports only one-way calls, withdraw nothing and return all nodes.
+        """
         stalled = [node for node in nodes if node.peer.stalled]
         if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):
             return tuple(nodes)

@@ -1,4 +1,4 @@
-"""A node is one service at one endpoint. It holds the registration and the call statistics that balancers use.
+"""The `Node` class, which represents one service at one endpoint and holds its registration and call statistics.
 
 Statistics and circuit breakers belong to the node, so balancers need no callbacks. This follows Finagle's failure
 accrual and Envoy's outlier detection.
@@ -51,7 +51,8 @@ class Node:
         statistics: its call statistics.
         breaker: the circuit breaker for the whole node, if configured.
         method_breakers: the circuit breaker for each method.
-        circuit: a shortcut for the breakers. While it is closed, a unary call may skip `begins`.
+        circuit: a summary of the breakers' state. While this circuit is closed, a unary call may skip the `begins`
+            method.
         is_untimed: whether the latency of the next call may have to be ignored. See `counted_from`.
         now: returns the event loop's time.
         weight: the registered weight.
@@ -125,7 +126,7 @@ class Node:
 
     @property
     def reported(self) -> Mapping[str, float]:
-        """The load figures from the server's last heartbeat."""
+        """The load metrics from the server's most recent heartbeat."""
         return self.peer.reported
 
     def describe(self, registration: Registration) -> None:
@@ -152,7 +153,7 @@ class Node:
             self._reported_successes, self._reported_s = self.statistics.successes, self.statistics.total_s
 
     def report_successes(self, now: float) -> None:
-        """Report the successful calls since the last report to outlier detection."""
+        """Notify the outlier detector of the calls that have succeeded since the previous report."""
         statistics, outlier = self.statistics, self._outlier
         calls, took_s = statistics.successes - self._reported_successes, statistics.total_s - self._reported_s
         if calls and outlier is not None:
@@ -161,7 +162,7 @@ class Node:
                 outlier.succeeded(self.address, now, took_s, calls)
 
     def set_ejected(self, now: float, ejected: bool) -> None:
-        """Eject the node, or restore it with empty statistics."""
+        """Mark the node as ejected or restored. Restoring a node resets its statistics."""
         self.report_successes(now)
         self.ejected = ejected
         if not ejected:
@@ -212,7 +213,10 @@ class Node:
     # Call outcomes. These methods are inlined for speed, because they run for every call.
 
     def begins(self, call: Call, now: float) -> Passed:
-        """Record the start of a call and return the breakers it entered. Raises RpcError if a breaker rejects it."""
+        """Record the start of a call, and return the circuit breakers that allowed it, each with its ticket.
+
+        Raises `RpcError` if a breaker rejects the call.
+        """
         passed: Passed = ()
         breaker = self.breaker
         if breaker is not None:
@@ -237,11 +241,15 @@ class Node:
                 breaker.leave(now, ticket, False)
 
     def counted_from(self, begun: float, now: float) -> float:
-        """Return the start time to use for a call's latency, adjusted if the real latency should be ignored."""
+        """Return the start time from which to measure a call's latency.
+
+        For the node's first call, and for calls that span a process pause, the time is adjusted so that the latency
+        estimate does not change.
+        """
         if begun >= self._timed_from:
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
             return begun
-        if self._timed_from == math.inf:  # the first call compares interfaces and fills caches
+        if self._timed_from == math.inf:  # the first call is slow: it checks schemas and fills caches
             self.is_untimed, self._timed_from = False, -math.inf
         return now - self.statistics.peak_s  # leaves the latency estimate unchanged
 
@@ -250,7 +258,10 @@ class Node:
         self._left(passed, begun, self._judge(error))
 
     def _enter_method(self, call: Call, now: float, passed: Passed) -> Passed:
-        """Enter the method's breaker after the node's. Raises RpcError UNAVAILABLE if it rejects the call."""
+        """Check the call against the method's circuit breaker, once the node's breaker has allowed it.
+
+        Raises `RpcError` with code UNAVAILABLE if the method's breaker rejects the call.
+        """
         breaker = self.method_breakers.get(call.method)
         if breaker is None:
             make = self._options.method_breaker
@@ -266,7 +277,7 @@ class Node:
         return (*passed, (breaker, ticket))
 
     def _unlisted(self) -> RpcError:
-        """Return the error for a call that was awaited only after its node had been removed."""
+        """Return the error for a call whose node was removed before the call started."""
         message = f"{self.address} was removed: no longer listed in the registry"
         error = RpcError(Code.UNAVAILABLE, message, executed=False)
         error.endpoint = self.address
@@ -293,7 +304,10 @@ class Node:
         breaker.on_change(changed)
 
     def _judge(self, error: BaseException) -> bool | None:
-        """Return whether an error counts as a node failure, or None to ignore it. Also adds the node to the error."""
+        """Return whether an error counts as a node failure, or None if the error should be ignored.
+
+        Also sets the `endpoint` of an `RpcError` to this node's address, unless it is already set.
+        """
         if isinstance(error, Abandoned):
             return None  # the stall is already known
         if isinstance(error, RpcError):
@@ -313,7 +327,10 @@ class Node:
         return self._judge_error(error)
 
     def _left(self, breakers: Passed, begun: float, failed: bool | None) -> None:
-        """Record a call that ended with an error. `failed` is the result of `_judge`."""
+        """Update the statistics and circuit breakers for a call that ended with an error.
+
+        `failed` is True for a node failure, False if the node was not at fault, or None to ignore the outcome.
+        """
         now, statistics = self.now(), self.statistics
         statistics.in_flight -= 1
         for breaker, ticket in breakers:

@@ -42,13 +42,14 @@ class ClusterOptions:
 
     Attributes:
         routers: filters applied to the nodes for each call, in order, before the balancer selects one.
-        heartbeat_s: the interval between pings to a node. It is increased if the server requires a longer one.
+        heartbeat_s: the interval between pings to a node. If the server requires a longer interval, the client uses the
+            server's interval.
         max_missed_heartbeats: the number of unanswered heartbeats after which a node is marked as down.
         detector: a factory for each node's failure detector. Defaults to `HeartbeatTimeout` with `heartbeat_s` and
             `max_missed_heartbeats`.
         attempt_s: the timeout for one connection attempt, including the handshake.
         max_backoff_s: the maximum delay between connection attempts, with 20% jitter. A node that becomes reachable is
-            back in use within `attempt_s` plus this delay.
+            used again within `attempt_s + max_backoff_s` seconds.
         wait_s: how long a call waits for a reachable node before it fails with UNAVAILABLE.
         stale_node_grace_s: how long to keep using a responsive node after the registry stops listing it. This prevents
             failed calls if the registry loses its data. A server that shuts down notifies clients directly.

@@ -1,7 +1,8 @@
 """Keeps one endpoint of a cluster connected and monitors its heartbeats.
 
 A peer connects and reconnects in the background, so the cluster knows which nodes are reachable before a call is made.
-All services at an endpoint share its peer. `pool` selects nodes, and `node` records call outcomes.
+All services at an endpoint share its peer. The `pool` module selects nodes, and the `node` module records call
+outcomes.
 """
 
 from __future__ import annotations
@@ -48,18 +49,19 @@ class Peer:
 
     Attributes:
         channel: the connections to the endpoint.
-        up: whether it is connected, answers heartbeats, and is not shutting down.
-        draining: whether it has announced that it is shutting down.
-        reason: a human-readable reason why it is not up.
-        reported: the load figures from its last heartbeat.
+        up: whether the server is connected, answers heartbeats, and is not shutting down.
+        draining: whether the server has announced that it is shutting down.
+        reason: a human-readable reason why the peer is down.
+        reported: the load metrics from the most recent heartbeat.
         instance: the server's instance ID, or an empty string while unknown.
-        unhealthy: the services that it reports as unhealthy.
+        unhealthy: the services that the server reports as unhealthy.
         uses: the number of nodes that use this peer.
-        one_way: whether it uses datagrams and therefore supports only one-way calls.
+        one_way: whether the endpoint uses datagrams and therefore supports only one-way calls.
         attempted: whether a connection attempt has finished.
-        losses: the number of times that it went down.
-        was_silent: whether it is down because of missed heartbeats. Its failure statistics are then unreliable.
-        context: the peer's own context, independent of the first call.
+        losses: the number of times that the peer has gone down.
+        was_silent: whether the peer is down because of missed heartbeats, which makes its failure statistics
+            unreliable.
+        context: the `contextvars` context for the peer's background work, separate from that of any call.
     """
 
     def __init__(
@@ -93,7 +95,10 @@ class Peer:
         self._keeping: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start connecting in the background until `close` or `leave`. Call this only once."""
+        """Start a background task that keeps the peer connected until `close` or `leave` is called.
+
+        Call this method only once.
+        """
         if isinstance(self.channel, Channel):
             loop = asyncio.get_running_loop()
             # Use the peer's own context, because the task outlives the first call.
@@ -114,7 +119,10 @@ class Peer:
         return self.up and self._silence.stalled
 
     def look(self, now: float, late_s: float) -> None:
-        """Check how long the peer has been silent. `late_s` is how long this process was just paused."""
+        """Check whether the peer has stopped responding, and ping it if necessary.
+
+        If this process was just paused, `late_s` is the length of the pause in seconds.
+        """
         if late_s > LOOK_S:
             self._woke_at = now
         if isinstance(self.channel, Channel) and (connections := self.channel.connections):
@@ -131,7 +139,10 @@ class Peer:
             self._went_down("no longer listed in the registry")
 
     async def leave(self) -> None:
-        """Stop making calls, and close when those in progress have finished. Closes immediately if cancelled."""
+        """Close the peer gracefully, after the calls in progress have finished.
+
+        No new calls are sent. If this coroutine is cancelled, the peer closes immediately.
+        """
         try:
             await self._stop()
             if isinstance(self.channel, Channel):

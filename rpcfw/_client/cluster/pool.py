@@ -45,7 +45,7 @@ class Pool(KnownNodes):
     # Routing
 
     async def call_with_routing(self, call: Call, recover: Recover | None) -> Any:
-        """Make a call on one node, or broadcast it to all. If the call fails, `recover` decides the outcome."""
+        """Send a call to one node, or broadcast it to all nodes. Failures are handled by `recover`."""
         while True:
             began = self._loop.time()
             try:
@@ -151,7 +151,10 @@ class Pool(KnownNodes):
         return route.pinned is not None and (node is None or node.peer.attempted)
 
     def _pinned_node_error(self, route: CallRoute) -> RpcError:
-        """Return the error for an unavailable pinned node. It omits `waited_s`, so that `Retry` may try again."""
+        """Return the error for a call that is pinned to an unavailable node.
+
+        The error details omit `waited_s`, which allows the `Retry` middleware to retry the call.
+        """
         if route.redirects and route.pinned not in self.nodes:
             known = ", ".join(list(self.nodes)[:_MAX_LISTED_NODES])
             return unavailable(f"{route.pinned} is not one of this client's nodes: {known}", {})
@@ -160,7 +163,9 @@ class Pool(KnownNodes):
 
 
 class Wait:
-    """The time that a call may wait for a node. It restarts once if this process was paused during the wait.
+    """A timeout for a call that is waiting for an available node.
+
+    The timeout restarts once if this process was paused during the wait.
 
     Attributes:
         ends_at: the time at which the wait ends.

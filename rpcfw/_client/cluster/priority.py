@@ -18,7 +18,8 @@ def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool)
     Args:
         usable: the nodes that can accept calls.
         known: all nodes.
-        patient: return no nodes until every preferred node has been tried. This takes at most one connection attempt.
+        patient: whether to return an empty tuple while a node with a lower priority value has not finished its first
+            connection attempt.
     """
     priorities = {node.registration.priority for node in usable}
     lowest = min(priorities, default=0)
@@ -30,7 +31,11 @@ def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool)
 
 
 def active_priority(known: Iterable[Node]) -> list[Node]:
-    """Return all nodes of the best priority that has a node up, or of the best priority if none is up."""
+    """Return the nodes in the active priority group.
+
+    This is the group with the lowest priority value that has a reachable node. If no node is reachable, it is the group
+    with the lowest value overall.
+    """
     nodes = list(known)
     lowest = min((node.registration.priority for node in nodes if node.peer.up), default=None)
     if lowest is None:
@@ -39,7 +44,7 @@ def active_priority(known: Iterable[Node]) -> list[Node]:
 
 
 def subset_of_each(wanted: dict[str, Registration], client_id: str, size: int) -> dict[str, Registration]:
-    """Select a client's subset separately for each priority, so that priorities do not displace each other."""
+    """Select up to `size` nodes from each priority group, so that every priority is represented in the subset."""
     groups: dict[int, list[str]] = {}
     for address, registration in wanted.items():
         groups.setdefault(registration.priority, []).append(address)

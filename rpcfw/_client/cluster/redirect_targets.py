@@ -40,7 +40,7 @@ class RedirectTargets:
         self._channels: dict[str, Channel] = {}
 
     async def call(self, address: str, call: Call, recover: Recover | None) -> Any:
-        """Make a call to `address`. If the call fails, `recover` decides the outcome."""
+        """Send a call to the redirect target at `address`. Failures are handled by `recover`."""
         began = asyncio.get_running_loop().time()
         try:
             return await self._channel(address).attempt(call)

@@ -1,8 +1,8 @@
-"""Stall detection: finds unresponsive peers and distinguishes them from pauses of this process.
+"""Stall detection, which finds unresponsive peers without mistaking a pause of this process for a peer failure.
 
 Missed heartbeats take seconds to reveal a dead peer, and a hung process would receive calls until then. A peer with
 calls in progress is therefore pinged as soon as it goes silent. If it does not answer, it is marked as stalled, and
-calls go to other nodes until it responds. `known_nodes` handles its pending calls.
+calls go to other nodes until it responds. The `known_nodes` module handles the peer's pending calls.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ _PUNCTUAL_S = 0.01
 
 
 class Silence:
-    """Tracks the silence of one connected peer. The caller passes in the time, in seconds.
+    """Tracks how long a connected peer has gone without sending data.
+
+    The methods take the current time as an argument, in seconds.
 
     Attributes:
         stalled: whether a ping timed out and nothing has been received since.
@@ -44,17 +46,23 @@ class Silence:
         self._excused = 0.0  # time since `_heard_at` during which this process was paused
 
     def pinged(self, now: float, least_s: float) -> None:
-        """Record a ping to a peer that allows one ping every `least_s` seconds."""
+        """Record that a ping was sent. `least_s` is the minimum interval between pings that the peer allows."""
         self._is_early = now - self._pinged_at < least_s
         self._pinged_at = now
         self._asked_at = min(self._asked_at, now)
 
     def may_ping(self, now: float, least_s: float) -> bool:
-        """Return whether another ping is allowed. One ping may be early, but not two in a row."""
+        """Return whether another ping may be sent now.
+
+        A ping may be sent sooner than the minimum interval `least_s`, but not twice in a row.
+        """
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
-        """Record when data was last received. Returns `at` plus the time this process has been paused since."""
+        """Record that data was last received at the time `at`.
+
+        Returns `at` plus the total time for which this process has been paused since then.
+        """
         if at != self._heard_at:
             self._heard_at, self._excused = at, 0.0
         return at + self._excused
@@ -65,7 +73,7 @@ class Silence:
         Args:
             now: the current time.
             heard_at: when data was last received from the peer.
-            late_s: how long this process was just paused and unable to read responses.
+            late_s: the length of the pause, if this process was just paused and could not read responses.
             owes: whether the peer has calls in progress.
         """
         self.heard(heard_at)
@@ -85,7 +93,9 @@ class Silence:
 
 
 class SilenceWatch:
-    """Calls `look` five times a second with the current time and the length of any preceding process pause.
+    """A timer that calls the `look` callback five times per second.
+
+    The callback receives the current time and, if this process was just paused, the length of the pause.
 
     After a pause, this timer runs before the delayed tasks, so they can take the pause into account.
     """

@@ -13,13 +13,16 @@ Passed = tuple[tuple[Breaker, int], ...]
 
 
 class StreamObserver(Protocol):
-    """The part of a node that records the outcome of streaming calls."""
+    """The node interface for recording the outcome of streaming calls."""
 
     now: Callable[[], float]
     statistics: Statistics
 
     def counted_from(self, begun: float, now: float) -> float:
-        """Return the start time to use for a call's latency, adjusted if the real latency should be ignored."""
+        """Return the start time from which to measure a call's latency.
+
+        The time is adjusted if the call's actual latency should not affect the statistics.
+        """
         ...
 
     def count_failure(self, now: float, latency_s: float) -> None:
@@ -30,7 +33,8 @@ class StreamObserver(Protocol):
 class StreamedCall:
     """Tracks a streamed reply for its node. The call counts as in flight until the stream ends.
 
-    Breakers are updated at the first item. The node also records how the stream ended, but not how long it lasted.
+    Circuit breakers are updated when the first item arrives. The node also records how the stream ended, but not how
+    long it lasted.
     """
 
     def __init__(
@@ -47,7 +51,7 @@ class StreamedCall:
         self._latency_s = -1.0  # time to the first item
 
     def began(self, failed: bool | None = False) -> None:
-        """Record the first item, or the end of a stream that had no items."""
+        """Record that the first item has arrived, or that the stream ended without any items."""
         now = self._node.now()
         if failed is False:
             self._latency_s = now - self._node.counted_from(self._begun, now)
