@@ -23,7 +23,9 @@ def endpoints_of(url: str) -> tuple[list[Endpoint], str, float]:
     labels = {name: options[name] for name in _TLS if name in options}
     is_tls = options.get("tls", "1" if labels else "0") == "1"
     if labels and not is_tls:
-        raise ValueError(f"{url!r}: tls=0 contradicts {', '.join(sorted(labels))}, which are for TLS")
+        raise ValueError(
+            f"{url!r}: tls=0 contradicts {', '.join(sorted(labels))}; remove `tls=0` or the TLS options"
+        )
     endpoints = [
         _endpoint(url, host, "tls" if is_tls else "tcp", labels)
         for host in (parts.netloc or "127.0.0.1").split(",")

@@ -1,7 +1,8 @@
 """The registrations and names that this process should have in its registries.
 
-Each change has a sequence number, which registries confirm. `replica` sends the state to a registry. A request replaces
-the whole content of a lease, so the state is split into shards with one lease each, and a change only sends its shard.
+The `replica` module sends this state to a registry. Each change has a sequence number, which the registry confirms.
+A request replaces the whole content of a lease, so the state is split into shards with one lease each. After a change,
+only the affected shard is sent.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ SHARD_SIZE = 16
 
 @dataclasses.dataclass(slots=True, eq=False)
 class DesiredEntry:
-    """One `register` or `bind` block.
+    """A registration or name binding that lasts while its `register` or `bind` context manager is active.
 
     Attributes:
         registration: the server to register, or to bind `name` to.
         name: the name of a binding, or empty for a registration.
         replace: whether the name may be taken from another process.
         number: the number of the change that added this entry.
-        lost: the reason why the name was lost, or empty while it is bound.
+        lost: the reason why this process no longer owns the name, or an empty string while the name is bound.
     """
 
     registration: Registration
@@ -37,7 +38,7 @@ class DesiredEntry:
 
     @property
     def what(self) -> tuple[bool, str]:
-        """The entry's key in refusals: whether it is a name, and the name or registration key."""
+        """The tuple `(is_name, key)` that identifies this entry, where `key` is the name or the registration key."""
         return bool(self.name), self.name or self.registration.key
 
 
@@ -48,7 +49,7 @@ class Shard:
     Attributes:
         lease: the ID of the lease at all registries.
         number: the number of the latest change to this shard.
-        held: the blocks for each key. The last one takes precedence.
+        held: the active entries for each key. The most recent entry takes precedence.
     """
 
     lease: str
@@ -56,7 +57,7 @@ class Shard:
     held: dict[tuple[bool, str], list[DesiredEntry]] = dataclasses.field(default_factory=dict)
 
     def wanted(self) -> tuple[list[str], list[Claim]]:
-        """Return the registrations and names, as `NameService.register` takes them."""
+        """Return the registrations and names in the format that `NameService.register` expects."""
         registrations, claims = [], []
         for stack in self.held.values():
             entry = stack[-1]
@@ -72,7 +73,7 @@ class DesiredState:
     """All registrations and names of this process.
 
     Args:
-        lease: the ID of the first lease, and the prefix of all others.
+        lease: the ID of the first lease. It is also the prefix of all other lease IDs.
 
     Attributes:
         number: the number of the latest change.
@@ -90,7 +91,11 @@ class DesiredState:
         return bool(self._shard_of)
 
     def enter(self, entry: DesiredEntry) -> None:
-        """Add a block, which takes precedence over others of the same key. Raises RpcError ALREADY_EXISTS."""
+        """Add an entry, which takes precedence over earlier entries with the same key.
+
+        Raises:
+            RpcError: with code ALREADY_EXISTS if this process has already bound the name and `entry.replace` is false.
+        """
         shard = self._shard_of.get(entry.what) or self._add_key(entry.what)
         stack = shard.held[entry.what]
         if entry.name and stack:
@@ -105,7 +110,7 @@ class DesiredState:
         entry.number = self.number
 
     def drop(self, entry: DesiredEntry) -> bool:
-        """Remove a block and return whether the desired state changed."""
+        """Remove an entry and return whether the desired state changed."""
         shard = self._shard_of.get(entry.what)
         if shard is None or entry not in (stack := shard.held[entry.what]):
             return False
@@ -124,12 +129,12 @@ class DesiredState:
                 entry.lost = message
 
     def clear(self) -> None:
-        """Remove all blocks."""
+        """Remove all entries."""
         for what in [*self._shard_of]:
             self._remove_key(what)
 
     def changed_since(self, number: int) -> list[Shard]:
-        """Return the shards that have changed after the change with this number."""
+        """Return the shards that have changed since the given sequence number."""
         return [*itertools.takewhile(lambda shard: shard.number > number, reversed(self.shards))]
 
     def _add_key(self, what: tuple[bool, str]) -> Shard:

@@ -23,7 +23,7 @@ class Lease:
     """Names taken by other processes, with the claim number and the reason."""
 
     def refusals(self) -> list[Refusal]:
-        """Return a refusal for each name in `lost`."""
+        """Return a `Refusal` for each name that this lease no longer owns."""
         return [lost_name(name, message) for name, (_, message) in self.lost.items()]
 
 
@@ -47,5 +47,5 @@ class NameEntry:
 
 
 def lost_name(name: str, message: str) -> Refusal:
-    """Return the refusal for a name that another process has taken."""
+    """Return the `Refusal` that reports that another process has taken over a name."""
     return Refusal(name, True, Code.ABORTED, message)

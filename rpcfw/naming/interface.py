@@ -20,7 +20,7 @@ LEASE_S = 10.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Terms:
-    """The first message of a session.
+    """The session parameters, which the registry sends to a client when a session starts.
 
     Attributes:
         run: an ID that changes when the registry restarts and loses its registrations.
@@ -37,8 +37,8 @@ class Claim:
 
     Attributes:
         name: printable text of at most `MAX_NAME` characters.
-        number: distinguishes this claim from earlier ones of the same process for the same name.
-        registration: the server to bind it to, in the form of `Registration.to_json`.
+        number: distinguishes this request from earlier requests by the same process for the same name.
+        registration: the server to bind the name to, as returned by `Registration.to_json`.
         replace: whether the name may be taken from another process.
     """
 
@@ -121,7 +121,8 @@ class Bound:
 class Answer:
     """The result of `find`.
 
-    `bound` is None if the name is not bound; it may still appear if `settling_s` is above 0.
+    `bound` is None if the name is not bound. If `settling_s` is above 0, the registry's data may be incomplete, and the
+    name may still appear later.
     """
 
     bound: Bound | None
@@ -157,7 +158,7 @@ class NameService(Protocol):
 
     @idempotent
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """Renew a lease. Returns None if the lease or number is unknown, in which case you must register again."""
+        """Renew a lease. Returns None if the lease or sequence number is unknown; you must then register again."""
         ...
 
     @idempotent

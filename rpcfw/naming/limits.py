@@ -44,7 +44,7 @@ class RegistryLimits:
             raise ValueError(f"per_client={self.per_client!r} must be above 0 and at most 1")
 
     def share(self, most: int) -> int:
-        """Return the part of a limit that one client may use."""
+        """Return the per-client quota for a registry-wide limit."""
         return max(1, int(most * self.per_client))
 
 

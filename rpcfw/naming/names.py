@@ -92,12 +92,14 @@ class Binding:
         if not isinstance(self._target, Server):
             if self._spec is None:
                 raise ValueError(
-                    f"an interface is required to bind {self._target}: bind(url, endpoint, Orders)"
+                    f"an interface is required to bind {self._target}; for example, `bind(url, endpoint, Orders)`"
                 )
             return Registration(self._spec.name, Endpoint.parse(self._target), self._spec.version)
         server = self._target
         if not server.endpoints:
-            raise ValueError(f"{server!r} is not serving yet; call bind inside its `async with` block")
+            raise ValueError(
+                f"{server!r} is not serving yet; call `bind` inside the server's `async with` block"
+            )
         endpoint = Endpoint.parse(self._advertise) if self._advertise is not None else server.endpoint
         spec = _select_service(server, self._spec)
         return Registration(spec.name, endpoint, spec.version, server.instance)
@@ -238,7 +240,7 @@ async def _closing(registry: NamingRegistry) -> AsyncIterator[None]:
 
 
 async def _find(registry: NamingRegistry, name: str, timeout_s: float) -> Registration:
-    """Return the server of a name. If the registry has just started, wait for the name to be bound again."""
+    """Return the server that a name is bound to. After a registry restart, wait for the name to be bound again."""
     loop = asyncio.get_running_loop()
     ends_at = loop.time() + timeout_s
     while True:
@@ -285,7 +287,9 @@ def _select_service(server: Server, spec: ServiceSpec | None) -> ServiceSpec:
     known = ", ".join(sorted(served.name for served in server.specs)) or "none"
     if spec is None:
         if len(server.specs) != 1:
-            raise ValueError(f"specify which service to bind ({known}): bind(url, server, Orders)")
+            raise ValueError(
+                f"specify which service to bind ({known}), for example with `bind(url, server, Orders)`"
+            )
         return server.specs[0]
     for served in server.specs:
         if served.name == spec.name:

@@ -1,7 +1,7 @@
-"""`NamingRegistry`, the client of the built-in registry. It combines several registries into one.
+"""`NamingRegistry`, the client of the built-in registry. It can use several registry servers at once.
 
-Servers register with all of them and clients merge the results, so one registry can fail without any effect. This works
-the same whether or not the registries replicate among themselves (see `replicated`). It has no external dependencies.
+Servers register with every registry and clients merge the results, so the failure of one registry has no effect. This
+works whether or not the registries replicate among themselves (see `replicated`). No external packages are required.
 """
 
 from __future__ import annotations
@@ -121,8 +121,8 @@ class NamingRegistry:
         endpoints, name, timeout_s = endpoints_of(url)
         if name:
             raise ValueError(
-                f"{url!r} refers to a name, not a registry; connect to it with rpcfw.naming.lookup(url, Interface); "
-                "a registry URL has no path"
+                f"{url!r} refers to a name, not a registry; use `rpcfw.naming.lookup(url, Interface)` to connect, "
+                "or remove the path to get the registry URL"
             )
         return cls(endpoints, timeout_s=timeout_s)
 
@@ -184,7 +184,7 @@ class NamingRegistry:
     async def ask(self, question: Callable[[NameService], Awaitable[T]]) -> list[T]:
         """Send a query to all registries and return their replies.
 
-        After the first reply, this waits at most 0.3 seconds for each further one.
+        After the first reply, this waits at most 0.3 seconds for each further reply.
 
         Raises:
             RpcError: with code UNAVAILABLE if no registry responds.
@@ -223,7 +223,7 @@ class NamingRegistry:
 
     @contextlib.asynccontextmanager
     async def _keep(self, entry: DesiredEntry) -> AsyncIterator[None]:
-        """Keep a registration or a name in the registries while the block runs."""
+        """Keep a registration or name in the registries for the duration of an `async with` block."""
         self._check_open()
         try:
             bytes_of(entry.registration)
@@ -251,7 +251,7 @@ class NamingRegistry:
     async def _until_kept(self, entry: DesiredEntry) -> None:
         """Wait until one registry accepts the entry, then up to `SLOWER_S` for the others.
 
-        Raises `RpcError` if none does.
+        Raises `RpcError` if no registry accepts the entry.
         """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._timeout_s
@@ -361,13 +361,13 @@ class NamingRegistry:
     lost = name_lost
 
     def changed(self, site: RegistryReplica) -> None:
-        """Older name of `status_changed`."""
+        """Alias of `status_changed`, kept for backward compatibility."""
         self.status_changed(site)
 
     def restarted(self, site: RegistryReplica) -> None:
-        """Older name of `registry_restarted`."""
+        """Alias of `registry_restarted`, kept for backward compatibility."""
         self.registry_restarted(site)
 
     def said(self, site: RegistryReplica, service: str, entries: Entries | None, settled_at: float) -> None:
-        """Older name of `snapshot_received`."""
+        """Alias of `snapshot_received`, kept for backward compatibility."""
         self.snapshot_received(site, service, entries, settled_at, is_alone=False)

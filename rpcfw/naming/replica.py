@@ -1,7 +1,7 @@
 """A client's connection to one registry: a session, lease renewals, and one watch per service.
 
 The session detects whether the registry is available. Whenever a session starts, the client registers everything again,
-so a restarted registry is repopulated immediately. `registry` combines several replicas.
+so a restarted registry is repopulated immediately. `NamingRegistry` combines several of these connections.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class ReplicaObserver(Protocol):
         ...
 
     def status_changed(self, replica: RegistryReplica) -> None:
-        """Handle a change to one of the replica's attributes."""
+        """Handle a change in the status of a registry connection, such as `is_up` or `problem`."""
         ...
 
     def name_lost(self, refusal: Refusal) -> None:
-        """Handle the loss of a name to another process."""
+        """Handle another process taking over a registered name."""
         ...
 
 
@@ -75,7 +75,7 @@ class RegistryReplica:
     Attributes:
         url: the registry URL for messages, such as `rpcfw://10.0.0.5:7400`.
         is_up: whether a session is open.
-        problem: the reason why there is no session. Empty while one is open, and until the first attempt fails.
+        problem: the reason why no session is open. Empty during a session and before the first failed attempt.
         confirmed: the version of the desired state that the registry has confirmed, or -1.
         refused: the registrations and names that the registry rejected.
         lease_s: the lease duration in seconds.
@@ -135,12 +135,12 @@ class RegistryReplica:
         return f"the registry {self.url} cannot be reached: {why}"
 
     def start(self) -> None:
-        """Open a session, and a new one whenever it ends. Does nothing when called again."""
+        """Open a session with the registry, and reopen it whenever it ends. Further calls have no effect."""
         if self._session is None:
             self._session = self._task(self._keep_session(), f"rpcfw session with {self.address}")
 
     def desired_changed(self) -> None:
-        """Schedule sending the changed desired state to the registry."""
+        """Schedule an update of the registry after this process's registrations or names have changed."""
         self._desired_changed.set()
 
     def watch(self, service: str) -> None:
@@ -225,7 +225,7 @@ class RegistryReplica:
             task.add_done_callback(self._ending.discard)
 
     async def _try(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
-        """Run one step of a task. When it fails, record the fault and return False."""
+        """Run one step of a background task. If the step fails, record the error and return False."""
         try:
             await work()
         except RpcError as error:
@@ -273,7 +273,7 @@ class RegistryReplica:
         return asyncio.get_running_loop().time() + interval_s
 
     async def _change_until(self, until: float) -> None:
-        """Wait until this time, or until the desired state changes."""
+        """Wait until the given time, or until the desired state changes."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await self._desired_changed.wait()

@@ -24,7 +24,7 @@ def client_of_call() -> str:
 
 
 def check_lease(lease_s: float) -> None:
-    """Check the length of a lease. Raises ValueError."""
+    """Raise `ValueError` if the lease duration is out of range."""
     if not 0.1 <= lease_s <= 86_400:
         raise ValueError(f"lease_s={lease_s!r} must be from 0.1 to 86400 seconds")
 

@@ -90,7 +90,7 @@ class NameServer(NameService):
         return Granted(self._lease_s, refused)
 
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """Renew a lease. Returns None if the lease or number is unknown."""
+        """Renew a lease. Returns None if the lease or sequence number is unknown."""
         refused = self._table.renew(self._begin(), lease, number)
         return Granted(self._lease_s, refused) if refused is not None else None
 
@@ -139,7 +139,7 @@ class NameServer(NameService):
             self._timer = None
 
     def _begin(self) -> float:
-        """Return the loop's time, starting the settling period on the first call. Requires a running loop."""
+        """Return the running event loop's time. The first call starts the `settling_s` period."""
         now = asyncio.get_running_loop().time()
         if self._settled_at is None:
             self._settled_at = now + self._settling_s

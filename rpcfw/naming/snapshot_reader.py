@@ -25,7 +25,10 @@ class SnapshotReader:
         self._known: dict[str, Registration] = {}
 
     def read(self, snapshot: Snapshot, now: float) -> dict[str, tuple[Registration, float]] | None:
-        """Return each registration and its time on this loop's clock, by address, or None if nothing changed."""
+        """Parse a snapshot, or return None if the registrations are unchanged.
+
+        The result maps each address to its registration and the registration time on the event loop's clock.
+        """
         self.revision = snapshot.revision
         if snapshot.registrations is None:
             return None

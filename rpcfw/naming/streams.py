@@ -1,6 +1,6 @@
 """The open sessions and watches of a registry. A watch sends the latest state of a service in a `LeaseTable`.
 
-Nothing here changes a table, or depends on whether the registry is replicated.
+This module only reads the table, and works the same for single and replicated registries.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Streams:
     """All open sessions and watches of a registry.
 
     Args:
-        run: the ID of this run of the registry.
+        run: an ID that changes when the registry restarts.
         bounds: the limits on open streams.
         status: returns the current registry status.
 
@@ -89,7 +89,7 @@ class Streams:
         self._notifier.notify_all()
 
     def end(self) -> None:
-        """End all streams, so that a drain does not wait for them."""
+        """End all streams, so that they do not delay a graceful shutdown."""
         self.ended = True
         self._notifier.notify_all()
 
@@ -105,8 +105,8 @@ class Streams:
         if self._open.total() >= bounds.max_streams or self._open[client] >= share:
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{self._open[client]:,} watches and sessions of {client} are open here, of "
-                f"{self._open.total():,} in all; the limits are {share:,} and {bounds.max_streams:,}",
+                f"too many open watches and sessions: {client} has {self._open[client]:,} (limit {share:,}), "
+                f"and the registry has {self._open.total():,} in total (limit {bounds.max_streams:,})",
                 executed=False,
             )
         self._open[client] += 1

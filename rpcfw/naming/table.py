@@ -1,7 +1,7 @@
 """The state of a registry: leases, their registrations and names, and a revision for each service.
 
 This is a state machine without I/O. The caller passes in the time, and changes are reported through a callback. It
-enforces the global and per-client limits. A registration belongs to the process that made it last, as in etcd and
+enforces the global and per-client limits. A registration belongs to the last process that registered it, as in etcd and
 Redis. A name belongs to the process that bound it first.
 """
 
@@ -25,7 +25,7 @@ class LeaseTable:
 
     Args:
         lease_s: length of a lease, in seconds.
-        bounds: the limits.
+        bounds: the registry's resource limits.
         changed: called with each service that has changed.
     """
 
@@ -111,7 +111,7 @@ class LeaseTable:
         ]
 
     def renew(self, now: float, lease_id: str, number: int) -> list[Refusal] | None:
-        """Renew a lease and return the names it has lost, or None if the lease or number is unknown."""
+        """Renew a lease and return the names it no longer owns, or None if the lease or sequence number is unknown."""
         lease = self._leases.get(lease_id)
         if lease is None or lease.number != number:
             return None
@@ -119,7 +119,7 @@ class LeaseTable:
         lease.ends_at = now + self._lease_s
         for key, (text, registration) in lease.declared.items():
             of_service = self._by_service.get(registration.service)
-            # The process that had taken it over is gone.
+            # The process that had taken over the registration is gone.
             if of_service is None or key not in of_service.entries:
                 self._put(now, lease, text, registration)
         return lease.refusals()
@@ -138,7 +138,7 @@ class LeaseTable:
             self._end(lease_id)
 
     def prolong(self, now: float) -> None:
-        """Restart all leases, because the registry was unable to read renewals for a while."""
+        """Reset the expiry time of all leases after a pause during which the registry could not read renewals."""
         for lease in self._leases.values():
             lease.ends_at = now + self._lease_s
 
@@ -190,7 +190,7 @@ class LeaseTable:
         of_service = self._by_service.get(registration.service)
         entry = of_service.entries.get(key) if of_service is not None else None
         if before is not None and before[0] == text and entry is not None:
-            return None  # unchanged; if another process has replaced it, that one keeps it
+            return None  # unchanged; a process that has replaced the registration keeps it
         why = self._no_room(lease, before is None, of_service, len(text), entry)
         if why:
             return Refusal(key, False, Code.RESOURCE_EXHAUSTED, why)
@@ -286,7 +286,7 @@ class LeaseTable:
         return None
 
     def _take(self, name: str, binding: NameEntry, message: str) -> None:
-        """Remove a name from its holder, which learns of it when it renews its lease."""
+        """Take a name away from its current owner. The owner is notified when it next renews its lease."""
         lease = binding.lease
         claim = lease.claims[name]
         self._release(lease, name)

@@ -1,7 +1,8 @@
 """Merges the registrations that several registries report for one service.
 
-Servers register with every registry, so the result is the union. The last data of an unreachable or restarted registry
-stays valid until a reachable one has complete data. This module does no I/O; the caller passes in the time.
+Servers register with every registry, so the result is the union. If a registry becomes unreachable or restarts, its
+last known data is used until a reachable registry has complete data. This module does no I/O; the caller passes in the
+time.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ Entries = Mapping[str, tuple[Registration, float]]
 
 @dataclasses.dataclass(slots=True)
 class _Source:
-    """The data from one registry."""
+    """The registrations that one registry has reported, and that registry's status."""
 
     entries: Entries = dataclasses.field(default_factory=dict)
     former: dict[str, tuple[Registration, float]] = dataclasses.field(default_factory=dict)
@@ -42,10 +43,10 @@ class View:
 
         Args:
             source: the registry's address.
-            entries: all of its registrations, or None if they are unchanged.
-            settled_at: the time until which its data may be incomplete.
-            alone_until: set if it has lost contact with the other members of a replicated registry. It is then treated
-                as down, and its entries count until this time.
+            entries: the registrations that the registry reported, or None if they are unchanged.
+            settled_at: the time until which the registry's data may be incomplete.
+            alone_until: None, unless the registry has lost contact with the other members of its cluster. In that case
+                the registry is treated as unreachable, and its entries remain valid until this time.
         """
         state = self._sources.setdefault(source, _Source())
         if alone_until is None:
@@ -59,13 +60,16 @@ class View:
                 state.former.pop(address, None)
 
     def disconnected(self, source: str, trusted_until: float) -> None:
-        """Mark a registry as unreachable. Its entries count until `trusted_until`, or longer if no other one is up."""
+        """Mark a registry as unreachable.
+
+        Its entries remain valid until `trusted_until`, or longer if no reachable registry has complete data.
+        """
         state = self._sources.setdefault(source, _Source())
         if state.is_up:
             state.is_up, state.trusted_until = False, trusted_until
 
     def restarted(self, source: str) -> None:
-        """Record that a registry has restarted empty, keeping its previous entries for now."""
+        """Record that a registry has restarted and lost its data. Its previous entries are kept temporarily."""
         state = self._sources.setdefault(source, _Source())
         state.former.update(state.entries)
         state.entries = {}

@@ -1,6 +1,6 @@
 """Merges and publishes the registrations of the services that a `NamingRegistry` watches.
 
-Communication with the registries is in `replica`.
+The `replica` module handles communication with the registries.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _WatchedService:
 
 
 class WatchedServices:
-    """Publishes the merged registrations of each watched service to a hub. A registry is named by its address."""
+    """Publishes the merged registrations of each watched service to a hub. Addresses identify the registries."""
 
     def __init__(self, hub: SnapshotHub) -> None:
         self._hub = hub
@@ -72,7 +72,7 @@ class WatchedServices:
             self._publish(service)
 
     def _publish(self, service: str) -> None:
-        """Publish the registrations of a service, and schedule an update for when they next expire or settle."""
+        """Publish the registrations of a service, and schedule an update for the next time they can change."""
         watched = self._services.get(service)
         if watched is None:
             return

@@ -67,7 +67,7 @@ class Application:
         self.reads.on_applied(self.applied)
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Apply committed entries, or schedule them if there are many."""
+        """Apply committed entries. A large backlog is spread over several event loop iterations."""
         if self._backlog or len(entries) > _APPLIED_AT_ONCE:
             self._backlog += entries
             self._apply_soon()
@@ -75,7 +75,7 @@ class Application:
             self._apply(entries)
 
     def answer(self, read: ReadIndex) -> None:
-        """Pass the node's result for a read to the waiting caller."""
+        """Pass the result of a read request from the Raft node to the waiting caller."""
         self.reads.answer(read, self.applied, self._node.leader)
 
     def stop(self, why: str) -> None:

@@ -58,7 +58,7 @@ class Peer(Protocol):
         ...
 
     async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> PeerReply:
-        """Replace the log and the application's state."""
+        """Replace this member's log and application state with a snapshot from the leader."""
         ...
 
     async def timeout_now(self, message: TimeoutNow) -> PeerReply:

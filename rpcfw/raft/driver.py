@@ -42,7 +42,7 @@ _MAX_TERM_GAP = 2**32
 
 
 class Driver:
-    """Runs one node, from `start` to `stop`.
+    """Runs a Raft node on the event loop and performs its network and disk I/O.
 
     Args:
         send: sends a message to another member. Delivery is not guaranteed.
@@ -50,7 +50,8 @@ class Driver:
     Attributes:
         application: the state machine and the calls that wait for it.
         failed: a future that receives the member's fatal error.
-        is_removed: whether another member reported that this one was removed. It stays idle until it is contacted.
+        is_removed: whether a peer reported that this member was removed from the cluster. A removed member stays idle
+            until another member contacts it.
     """
 
     def __init__(
@@ -112,8 +113,8 @@ class Driver:
     def _catch_up(self) -> None:
         """Deliver elapsed ticks before any other input, because the process may have been paused.
 
-        Otherwise a leader could serve reads under an expired lease, and a follower could count the pause against a
-        heartbeat that it has just received.
+        Otherwise a leader could serve reads under an expired lease, and a follower could time out right after
+        receiving a heartbeat.
         """
         now = self._loop.time()
         ticks = int((now - self._now) / TICK_S + _EARLY)
@@ -155,8 +156,8 @@ class Driver:
     async def _wait_for_voters(self) -> None:
         """Wait until every voter of a new cluster has the first log entry.
 
-        A voter without it is indistinguishable from one that lost its disk. If the leader crashed before contacting it,
-        too few voters might remain to elect a new one (see `core.recovery`).
+        A voter without that entry is indistinguishable from a voter that lost its disk. If the leader crashed before
+        sending the entry, too few voters might remain to elect a new leader (see `core.recovery`).
         """
         node, until = self.node, self._loop.time() + _FOUNDING_S
         while node.role is Role.LEADER and node.log.is_new:
@@ -221,7 +222,7 @@ class Driver:
         return _NO_ANSWER
 
     async def _until_synced(self, written: asyncio.Future[None] | None) -> None:
-        """Wait for a write. The future is shared with the node, so a cancelled caller must not cancel it."""
+        """Wait until a write is synced. Cancelling the caller does not cancel the future, which the node also uses."""
         assert written is not None
         try:
             await asyncio.shield(written)
@@ -330,7 +331,7 @@ class Driver:
             self.fail(error)
 
     def fail(self, error: BaseException) -> None:
-        """Stop this member after a fatal error, so that it acknowledges nothing it cannot persist."""
+        """Stop this member after a fatal error, so that it never acknowledges data that it cannot persist."""
         if not self.failed.done():
             self.failed.set_exception(error)
             self.stop(f"{self.node.id} has stopped: {error}")

@@ -156,7 +156,7 @@ class Journal:
         self._writing = None
 
     async def close(self) -> None:
-        """Wait for the write in progress. Data that is not synced by then was never acknowledged."""
+        """Wait for the write in progress. Any data that remains unsynced was never acknowledged and is safe to lose."""
         if self._writing is not None:
             await asyncio.wait([self._writing])
 

@@ -9,7 +9,7 @@ class UnknownCommand(ValueError):
     """Raise this from `StateMachine.apply` for a command that was proposed by a newer version of your program.
 
     The member stops with this error, because skipping the command would make its state diverge from the others. After
-    you upgrade the program, it applies the command on startup.
+    you upgrade the program, the member applies the command on startup.
     """
 
 
@@ -51,5 +51,5 @@ class StateMachine(Protocol):
         ...
 
     def load(self, state: bytes) -> None:
-        """Replace the state with one returned by `save`."""
+        """Replace the current state with a snapshot returned by `save`."""
         ...

@@ -147,7 +147,7 @@ class Member:
         )
 
     async def backup(self) -> bytes:
-        """Return the serialized state, for use with `restore`. Works on any member, but may be slightly stale."""
+        """Return the serialized state for `restore`. Any member can be backed up, but may be slightly out of date."""
         self._driver  # noqa: B018  # raises if the member has not started
         return self._machine.save()
 

@@ -40,7 +40,7 @@ async def change_members(driver: Driver, voters: Iterable[str], learners: Iterab
 
 
 async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> None:
-    """Reject a new member that has another cluster's log, because Raft cannot tell the two logs apart."""
+    """Raise `RpcError` if a new member has the log of another cluster. Raft itself cannot detect this."""
     known = driver.node.log.configuration.members
     new = sorted({*members} - known) if driver.node.role is Role.LEADER else []
     found = await asyncio.gather(*(_members_known_to(address, peers) for address in new))
@@ -56,7 +56,7 @@ async def _members_known_to(address: str, peers: Peers) -> list[str]:
         async with peers.open(address) as client:
             return await client.stub(Peer).members()
     except rpcfw.RpcError:
-        return []  # it may not have started yet
+        return []  # the member may not have started yet
 
 
 async def _change(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...], end: float) -> None:

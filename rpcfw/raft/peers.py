@@ -24,9 +24,9 @@ OPTIONS = rpcfw.ConnectionOptions(
     attempt_s=0.3,  # a powered-off host never refuses the connection
     first_backoff_s=0.05,  # reconnect quickly to a restarted member
     max_backoff_s=0.2,
-    keepalive_s=1.5,  # servers allow one ping a second, by their own clocks
+    keepalive_s=1.5,  # leaves a margin, because servers allow only one ping per second
     keepalive_timeout_s=0.5,
-    idle_s=10.0,  # followers call each other in elections only
+    idle_s=10.0,  # followers only call each other during elections
 )
 _MAX_CALLS = 128
 """The maximum number of concurrent calls to one member.
@@ -96,7 +96,7 @@ class Peers:
 
 
 class _Link:
-    """One member, and the calls to it that are in progress."""
+    """The client for one cluster member, and its calls in progress."""
 
     def __init__(self, address: str, client: rpcfw.Client) -> None:
         self.address = address

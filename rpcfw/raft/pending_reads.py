@@ -22,7 +22,7 @@ class PendingReads:
         return waiter
 
     def answer(self, read: ReadIndex, applied: int, leader: str | None) -> None:
-        """Handle the node's result for a read."""
+        """Handle the Raft node's response to a read request."""
         waiter = self._asked.pop(read.ticket)
         if waiter.done():
             return

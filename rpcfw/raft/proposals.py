@@ -43,7 +43,7 @@ class Proposals:
         if len(self.waiting) >= options.max_pending or self._bytes + size > options.max_pending_bytes:
             raise rpcfw.RpcError(
                 rpcfw.Code.RESOURCE_EXHAUSTED,
-                f"{len(self.waiting)} commands with {self._bytes} bytes are not applied yet: try again later",
+                f"too many pending commands ({len(self.waiting)} commands, {self._bytes} bytes); try again later",
                 {"retry_after_s": _BUSY_S},
                 executed=False,
             )
@@ -77,7 +77,7 @@ class Proposals:
             waiter.set_result(result)
 
     def give_up(self, why: str, last_index: float = math.inf, last_term: float = math.inf) -> None:
-        """Fail the proposals up to the given index and term with an unknown outcome."""
+        """Fail the proposals up to the given index and term with an error saying that their outcome is unknown."""
         for index, (term, size, waiter) in [*self.waiting.items()]:
             if index <= last_index and term <= last_term:
                 del self.waiting[index]

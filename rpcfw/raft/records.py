@@ -30,8 +30,8 @@ _TERM, _RECOVERY, _PLACE = struct.Struct(">QB"), struct.Struct(">Q"), struct.Str
 class JournalDamaged(Exception):
     """Raised when synced journal data is missing or corrupt.
 
-    The member must not use this journal, because it may have lost a vote or an acknowledged entry. Delete its data
-    directory and restart it. It then fetches the log from the other members before it votes again.
+    The member must not use this journal, because it may have lost a vote or an acknowledged entry. Delete the member's
+    data directory and restart the member. It then fetches the log from the other members before it votes again.
     """
 
 
@@ -55,7 +55,7 @@ def encode(record: Record, synced: int) -> bytes:
 
 
 def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
-    """Return the complete records of a segment and their end offset. Any remaining bytes were torn by a crash.
+    """Return the complete records of a segment and their end offset. Any bytes after that are a torn write.
 
     Raises:
         JournalDamaged: if the remaining bytes had been synced, or the segment has an unsupported version.
@@ -70,7 +70,7 @@ def decode(segment: bytes, name: str) -> tuple[list[Record], int]:
             end += _HEAD.size + len(payload)
     elif version := re.match(rb"raft journal (\d+)\n", segment):
         raise JournalDamaged(
-            f"{name} has version {int(version[1])} of the format; this program reads {VERSION}"
+            f"{name} has version {int(version[1])} of the format; this program reads version {VERSION}"
         )
     at = segment.find(_MARKER, end)
     while at >= 0:

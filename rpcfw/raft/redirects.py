@@ -17,7 +17,7 @@ _NO_LEADER_REASON = "an election is in progress, or this member cannot reach the
 
 
 class Redirects:
-    """Redirects the callers of one member to the leader."""
+    """Redirects calls that arrive at this member to the current leader."""
 
     def __init__(self, node: Node, heartbeat_ticks: int) -> None:
         self._node = node
@@ -26,14 +26,14 @@ class Redirects:
 
     @property
     def leader(self) -> str | None:
-        """The leader, if it has been heard from recently."""
+        """The current leader, or None if this member has not heard from a leader recently."""
         node = self._node
         if node.role is Role.LEADER:
             return node.asked_successor if node.successor else node.id
         return node.leader if node.silence <= self._silence_ticks else None
 
     async def find(self) -> None:
-        """Return if this member is the leader, otherwise raise `Redirect`. Waits briefly if there is no leader."""
+        """Raise `Redirect` unless this member is the leader. If there is no leader, wait briefly for an election."""
         if self.leader is None and len(self._held) < _MAX_HELD:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._held.add(waiter)
@@ -52,12 +52,12 @@ class Redirects:
             raise rpcfw.Redirect(leader, why, retry_after_s=_RETRY_AFTER_S)
 
     def look(self) -> None:
-        """Release the held calls if there is a leader now."""
+        """Wake the calls that are waiting for a leader, if one has been elected."""
         if self._held and self.leader is not None:
             self.release()
 
     def release(self) -> None:
-        """Release all held calls."""
+        """Wake all calls that are waiting for a leader."""
         for waiter in self._held:
             if not waiter.done():
                 waiter.set_result(None)

@@ -34,7 +34,8 @@ class Sessions:
         machine: the state machine to wrap.
         returns: the return type of `machine.apply`, if it is not made of built-in types.
         raises: the declared errors that `machine.apply` raises. Other exceptions are stored as text.
-        max_bytes: the memory limit for sessions and outcomes. Above it, the least recently used sessions are evicted.
+        max_bytes: the memory limit for sessions and outcomes. When it is exceeded, the least recently used sessions
+            are evicted.
 
     Example:
         ```python
@@ -177,7 +178,9 @@ class Sessions:
         """
         version = msgspec.msgpack.decode(state, type=list[msgspec.Raw])[0]
         if (found := msgspec.msgpack.decode(version)) != _FORMAT:
-            raise ValueError(f"sessions of format {found!r} were written by a newer rpcfw_raft; update it")
+            raise ValueError(
+                f"sessions of format {found!r} were written by a newer version of rpcfw; upgrade rpcfw"
+            )
         kind = tuple[int, int, list[tuple[int, int, dict[int, bytes]]], bytes]
         _, self._last_client, clients, machine = msgspec.msgpack.decode(state, type=kind)
         self._clients = {number: _Client(forgotten, outcomes) for number, forgotten, outcomes in clients}
@@ -187,7 +190,7 @@ class Sessions:
 
 @dataclasses.dataclass(slots=True)
 class _Client:
-    """A client session: the outcomes of its commands with numbers above `forgotten`."""
+    """A client session, which stores command outcomes. Outcomes up to number `forgotten` have been discarded."""
 
     forgotten: int = 0
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)

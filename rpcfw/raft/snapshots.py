@@ -110,7 +110,7 @@ class Snapshots:
             self._receiving = False
 
     async def _read_state(self, pieces: AsyncIterator[bytes]) -> bytes:
-        """Read the whole state. Raises `RpcError` if the sender stalls or the state is too large."""
+        """Read an incoming snapshot to the end. Raises `RpcError` if the sender stalls or the snapshot is too large."""
         state, most = bytearray(), self._options.max_state_bytes
         loop = asyncio.get_running_loop()
         try:

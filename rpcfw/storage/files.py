@@ -48,7 +48,7 @@ class FileStorage(SteppedStorage):
         if self._closed:
             raise ValueError(f"the storage in {str(self._directory.path)!r} is closed; create a new one")
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        # run_in_executor would make a second future, which takes 20 us more.
+        # run_in_executor would create a second future, which adds 20 us.
         self._thread.submit(_run_steps, steps, done)
         return await done
 
@@ -69,7 +69,7 @@ class FileStorage(SteppedStorage):
 
 
 def _run_steps(steps: Steps[T], done: asyncio.Future[T]) -> None:
-    """Run all steps in the storage's thread, and pass the result to the future's loop."""
+    """Run an operation's system calls in the worker thread, and pass the result back to the event loop."""
     outcome: Any
     settle: Callable[[asyncio.Future[T], Any], None] = _succeed
     try:
@@ -95,7 +95,10 @@ def _fail(done: asyncio.Future[Any], error: Any) -> None:
 
 
 class _Directory:
-    """Performs the system calls. A file stays open from the first append until sync, so sync reports every error."""
+    """Performs the system calls for a `FileStorage`.
+
+    A file stays open from the first append until it is synced, so that the sync reports every write error.
+    """
 
     def __init__(self, path: Path) -> None:
         import fcntl  # not available on Windows, and not needed in simulations

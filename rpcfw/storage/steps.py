@@ -1,8 +1,8 @@
-"""Implements storage operations as sequences of system calls that are safe if a crash occurs between any two.
+"""Implements storage operations as sequences of system calls, ordered so that a crash at any point is safe.
 
-Each operation is a generator that yields before each system call. A real storage runs it in a thread. A simulated one
-lets time pass at each step, and may crash there. On the order of calls see Pillai et al., "All File Systems Are Not
-Created Equal" (OSDI 2014).
+Each operation is a generator that yields before each system call. `FileStorage` runs the generator in a thread. A
+simulated storage advances time at each step and may simulate a crash there. For the order of the calls, see Pillai et
+al., "All File Systems Are Not Created Equal" (OSDI 2014).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 
 
 class Files(Protocol):
-    """The system calls on one directory. Each can raise OSError."""
+    """The low-level file operations for one directory. Every method can raise `OSError`."""
 
     def names(self) -> list[str]:
         """Return the names of all files."""
@@ -61,12 +61,12 @@ class Performer(Protocol):
     """Runs storage operations sequentially."""
 
     def __call__(self, steps: Steps[T], /) -> Coroutine[Any, Any, T]:
-        """Run an operation after all earlier ones."""
+        """Run a storage operation after all earlier operations have finished."""
         ...
 
 
 class SteppedStorage:
-    """A `Storage` that is implemented by system calls."""
+    """A `Storage` that performs each operation as a sequence of system calls."""
 
     def __init__(self, files: Files, perform: Performer) -> None:
         self._files = files
@@ -151,6 +151,6 @@ class SteppedStorage:
 def _checked(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{name!r} is not a valid file name: use up to 200 letters, digits and . _ - with no leading dot"
+            f"{name!r} is not a valid file name: use up to 200 letters, digits and `._-`, with no leading dot"
         )
     return name

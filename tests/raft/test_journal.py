@@ -241,7 +241,7 @@ async def test_damage_to_what_was_synced_is_told():
             await Journal.open(storage)
         await storage.replace(name, content)
     await storage.replace(names[-1], last.replace(HEADER, b"raft journal 2\n"))
-    with pytest.raises(JournalDamaged, match="has version 2 of the format; this program reads 1"):
+    with pytest.raises(JournalDamaged, match="has version 2 of the format; this program reads version 1"):
         await Journal.open(storage)
     await storage.replace(names[-1], last)
     await storage.remove(names[1])

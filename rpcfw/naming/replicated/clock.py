@@ -9,8 +9,8 @@ import math
 class RegistryClock:
     """This member's estimate of the seconds since the registry's first leader started.
 
-    A timestamp in a message is a lower bound by the time it arrives, so the clock uses the highest one. It is ahead of
-    the leader's clock by at most their drift.
+    Messages arrive with a delay, so each timestamp is a lower bound for the current time, and the highest bound is
+    used. The estimate can only be ahead of the leader's clock by the drift between the two clocks.
     """
 
     def __init__(self) -> None:

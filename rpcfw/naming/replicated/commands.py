@@ -1,7 +1,7 @@
 """The log commands of a replicated registry. Each command is one timestamped change.
 
-Members that run an older rpcfw version also read them. A new field therefore needs a default. A change that old members
-must not ignore needs a new `FORMAT`, which every leader logs first.
+Members that run an older rpcfw version also read these commands, so a new field needs a default value. If older members
+must not ignore a change, increase `FORMAT`. Every leader records the format in its first command.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ FORMAT = 1
 
 
 class Lead(msgspec.Struct, frozen=True, tag="lead"):
-    """The first command of each leader. Its settings apply from now on.
+    """The first command that a new leader logs. Its settings apply to all later commands.
 
     Attributes:
         at: the registry's time, in seconds since its first leader started.
@@ -44,7 +44,10 @@ class Register(msgspec.Struct, frozen=True, tag="register"):
 
 
 class Renew(msgspec.Struct, frozen=True, tag="renew"):
-    """Restore a lease's registrations after the process that replaced them has gone. Other renewals are not logged."""
+    """Restore a lease's registrations that another process had replaced, after that process has left.
+
+    Ordinary renewals are not written to the log.
+    """
 
     at: float
     lease: str
@@ -58,7 +61,7 @@ class Expire(msgspec.Struct, frozen=True, tag="expire"):
 
 
 class Unbind(msgspec.Struct, frozen=True, tag="unbind"):
-    """Remove a name, if the claim with this number still holds it."""
+    """Remove a name if it is still bound by the `Claim` with the given number."""
 
     name: str
     lease: str
@@ -77,7 +80,7 @@ def encode(command: Command) -> bytes:
 
 
 def decode(data: bytes) -> Command:
-    """Decode an entry of the log. Raises ValueError."""
+    """Decode a log entry. Raises `ValueError` if this version of rpcfw cannot read it."""
     try:
         command: Command = _decoder.decode(data)
     except msgspec.MsgspecError as error:

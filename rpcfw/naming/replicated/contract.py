@@ -33,7 +33,7 @@ class Renewal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Position:
-    """The end of the log.
+    """The leader's current position in the log.
 
     Attributes:
         count: the number of commands that a member must have applied to know every confirmed change.
@@ -60,10 +60,10 @@ class RegistryLeader(Protocol):
 
     @idempotent
     async def unbind(self, name: str, lease: str, number: int) -> None:
-        """Remove a name, if the claim with this number still holds it."""
+        """Remove a name if it is still bound by the `Claim` with the given number."""
         ...
 
     @idempotent
     async def position(self) -> Position:
-        """Return the end of the log, after a majority has confirmed the leader."""
+        """Return the current log position, after a majority has confirmed that this member is still the leader."""
         ...

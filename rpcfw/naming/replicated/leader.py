@@ -1,7 +1,7 @@
 """The leader's role in a replicated registry: it receives renewals and expires leases.
 
-Renewals are kept in memory and not logged, so they need no disk write. A new leader restarts every lease, so no healthy
-server is removed after an election.
+Renewals are kept in memory and not logged, so they need no disk write. A new leader resets the expiry time of every
+lease, so no healthy server is removed after an election.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _NO_TERM = -1
 
 
 class Leader(RegistryLeader):
-    """Serves `RegistryLeader` while this member leads.
+    """Implements the `RegistryLeader` service while this member is the leader.
 
     Args:
         member: the Raft member.
         machine: the replicated state.
         clock: the registry's clock.
-        lease_s: length of a lease while this member leads.
-        bounds: the registry's limits while this member leads.
+        lease_s: the lease duration in seconds while this member is the leader.
+        bounds: the registry's limits while this member is the leader.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Leader(RegistryLeader):
     # ------------------------------------------------------------------------------------------- requests
 
     async def register(self, request: Request) -> Granted:
-        """See `RegistryLeader.register`. Clients send a request to all members; it is logged only once."""
+        """See `RegistryLeader.register`. A request that a client sends to several members is logged only once."""
         await self._lead()
         lease, number, texts, names = request.lease, request.number, request.registrations, request.names
         if lease not in self._expiring and self._machine.table.is_kept(lease, number, texts, names):
@@ -101,7 +101,7 @@ class Leader(RegistryLeader):
         return Position(self._machine.count, self._clock.now())
 
     async def _share(self, key: tuple[Any, ...], command: Command) -> Any:
-        """Propose a command about a lease, or wait for the same one if it is in progress."""
+        """Propose a command for a lease. If the same command is already in progress, wait for its result instead."""
         task = self._in_progress.get(key)
         if task is None:
             with detached():  # other callers may wait for it after this one is cancelled
@@ -125,7 +125,7 @@ class Leader(RegistryLeader):
         return status.leader == status.address
 
     async def _lead(self) -> None:
-        """Make sure that this member leads and is ready. Raises Redirect otherwise."""
+        """Ensure that this member is the leader and is ready for requests. Raises `Redirect` otherwise."""
         while True:
             status = self._member.status
             if status.leader != status.address:
@@ -144,7 +144,7 @@ class Leader(RegistryLeader):
         self._term = term
 
     def granted(self, lease: str) -> None:
-        """Restart a lease after an applied command has granted or renewed it."""
+        """Reset the expiry time of a lease after a log command has granted or renewed it."""
         if self._term != _NO_TERM:
             self._grant(lease)
 
@@ -158,7 +158,7 @@ class Leader(RegistryLeader):
     # ------------------------------------------------------------------------------------------- expiry
 
     async def expire_leases(self) -> None:
-        """Expire leases while this member leads. Runs until cancelled."""
+        """Remove expired leases whenever this member is the leader. Runs until cancelled."""
         loop = asyncio.get_running_loop()
         is_lenient = False
         try:

@@ -45,8 +45,8 @@ class LeaderClient:
         """Send a request to the leader.
 
         Raises:
-            RpcError: UNAVAILABLE when no leader has answered within `patience_s`; otherwise the leader's error about
-                the request.
+            RpcError: with code UNAVAILABLE if no leader responds within `patience_s` seconds, or the error that the
+                leader returned.
         """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + patience_s

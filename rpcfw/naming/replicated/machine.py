@@ -32,11 +32,11 @@ class RegistryMachine:
 
     Attributes:
         changed: called with each service that has changed.
-        applied: called after each command, with the lease it has granted or an empty text.
+        applied: called after each command, with the ID of the granted lease, or an empty string if none was granted.
         table: the leases, registrations and names.
         count: the number of applied commands. Members with the same count have the same table.
         clock: the time of the latest command, in seconds since the first leader started.
-        fault: why no further command is applied; empty while commands are applied.
+        fault: the reason why this member has stopped applying commands, or an empty string.
     """
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class RegistryMachine:
         """Apply a command and return the rejected registrations and names, or None when renewing an unknown lease.
 
         Raises:
-            RpcError: if the command is rejected, identically on every member. See `LeaseTable.register`.
+            RpcError: if the command is rejected. Every member raises the same error. See `LeaseTable.register`.
             UnknownCommand: if a newer rpcfw version wrote the command. No further commands are applied.
         """
         if self.fault:
@@ -92,7 +92,7 @@ class RegistryMachine:
         return self.table.register(self._advance_clock(change.at), change.client, lease, read, change.names)
 
     def save(self) -> bytes:
-        """Serialize the state. Raises `ValueError` after an unreadable command, which must stay in the log."""
+        """Serialize the state. Raises `ValueError` if a command was unreadable, so that the log is not compacted."""
         if self.fault:
             raise ValueError(self.fault)
         return msgspec.msgpack.encode(
@@ -100,7 +100,7 @@ class RegistryMachine:
         )
 
     def load(self, state: bytes) -> None:
-        """Replace the state by a snapshot. Raises ValueError."""
+        """Replace the state with a snapshot. Raises `ValueError` if the snapshot cannot be read."""
         saved = msgspec.msgpack.decode(state, type=_Saved)
         _check(saved.format)
         self.count, self.clock = saved.count, saved.clock
@@ -116,7 +116,7 @@ class RegistryMachine:
         self.table.govern(lease_s, bounds)
 
     def _advance_clock(self, at: float) -> float:
-        """Advance the clock. A new leader's clock may be a little behind, which is ignored."""
+        """Advance the clock. It never moves backwards, even if a new leader's clock is slightly behind."""
         self.clock = max(self.clock, at)
         return self.clock
 

@@ -1,6 +1,7 @@
 """Forwards renewals to the leader in batches.
 
-Every server renews at every member. Without batches, each member would send the leader as many calls as it gets.
+Every server sends its lease renewals to every member. Without batching, each renewal would need its own call to the
+leader.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _MAX_BATCH = 1000
 
 
 class Renewals:
-    """The renewals that this member has received."""
+    """Collects the lease renewals that this member receives and forwards them to the leader in batches."""
 
     def __init__(self, leader_client: LeaderClient, patience_s: float) -> None:
         self._leader_client = leader_client
@@ -28,7 +29,7 @@ class Renewals:
         self._tasks: set[asyncio.Task[list[Granted | None]]] = set()
 
     async def renew(self, lease: str, number: int) -> Granted | None:
-        """Renew a lease with the next batch. Raises RpcError when no leader answers."""
+        """Renew a lease as part of the next batch. Raises `RpcError` if no leader responds."""
         if self._sending is None or len(self._next) >= _MAX_BATCH:
             self._next = []
             with detached():  # the batch must not inherit one caller's deadline
@@ -51,7 +52,7 @@ class Renewals:
             task.exception()  # mark the exception as retrieved
 
     async def close(self) -> None:
-        """Stop sending."""
+        """Stop forwarding renewals to the leader."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -40,17 +40,17 @@ _LONG_AGO_S = 86_400.0
 
 
 class RegistryMember(NameService):
-    """The service that clients call.
+    """The `NameService` implementation of one member of a replicated registry.
 
     Args:
-        member: the Raft member; not open yet.
+        member: the Raft member, which must not be started yet.
         machine: the replicated state.
         clients: clients for the other members, by address.
-        lease_s: length of a lease while this member leads.
-        bounds: the registry's limits while this member leads, and the limit of streams at this member.
+        lease_s: the lease duration in seconds while this member is the leader.
+        bounds: the registry's limits while this member is the leader. The stream limits always apply to this member.
 
     Attributes:
-        leader: the service for the other members while this one leads.
+        leader: the service that the other members call while this member is the leader.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class RegistryMember(NameService):
         return [bound(name, binding, now) for name, binding in sorted(self._machine.table.names.items())]
 
     async def _read(self) -> RegistryStatus:
-        """Apply all confirmed changes, if there is a leader."""
+        """Catch up with the leader, if one is reachable, and return the registry status."""
         try:
             await self._catch_up(_READING_S)
         except RpcError:
@@ -143,7 +143,7 @@ class RegistryMember(NameService):
         return RegistryStatus(self._clock.now() + _LONG_AGO_S, self._machine.table.lease_s, is_alone=True)
 
     async def _catch_up(self, patience_s: float) -> None:
-        """Wait until all changes confirmed so far are applied here. Raises RpcError if that fails or takes too long."""
+        """Wait until this member has applied all confirmed changes. Raises `RpcError` on failure or timeout."""
         position = await self._leader_client.ask(lambda leader: leader.position(), patience_s)
         self._clock.update(position.clock)
         try:
@@ -165,7 +165,7 @@ class RegistryMember(NameService):
 
     @contextlib.asynccontextmanager
     async def living(self) -> AsyncIterator[None]:
-        """Run the background tasks. Enter it after the Raft member."""
+        """Run the background tasks. Enter this context manager after the Raft member has started."""
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [
@@ -205,5 +205,5 @@ class RegistryMember(NameService):
         return True
 
     async def end(self) -> None:
-        """End all streams, so that a drain does not wait for them."""
+        """End all streams, so that they do not delay a graceful shutdown."""
         self._streams.end()

@@ -139,7 +139,7 @@ def own_address(
 
 
 async def _claim(storage: Storage, own: str, peers: Sequence[str]) -> None:
-    """Mark a data directory as this member's. Raises `ValueError` if it belongs to another member or registry."""
+    """Record that this member owns a data directory. Raises `ValueError` if another member or registry owns it."""
     if _IDENTITY not in await storage.list_files():
         identity = _Identity(own, sorted(peers), _FORMAT)
         await storage.replace(_IDENTITY, msgspec.json.encode(identity))

@@ -26,7 +26,7 @@ class SavedLease(msgspec.Struct, array_like=True):
 
 
 class SavedEntry(msgspec.Struct, array_like=True):
-    """A registration in a snapshot: its key, the index of its lease in `SavedTable.leases`, and when it was made."""
+    """A registration in a snapshot: its key, the index of its lease in `SavedTable.leases`, and its creation time."""
 
     key: str
     lease: int
@@ -65,7 +65,7 @@ class ReplicatedTable(LeaseTable):
 
     @property
     def lease_s(self) -> float:
-        """The length of a lease."""
+        """The lease duration in seconds."""
         return self._lease_s
 
     @property
@@ -74,18 +74,18 @@ class ReplicatedTable(LeaseTable):
         return self._leases.keys()
 
     def end(self, leases: Sequence[str]) -> None:
-        """Remove these leases."""
+        """Remove the given leases."""
         for lease_id in leases:
             if lease_id in self._leases:
                 self._end(lease_id)
 
     def unbind_from(self, name: str, lease_id: str, number: int) -> None:
-        """Remove a name, if the claim with this number still holds it."""
+        """Remove a name if it is still bound by the `Claim` with the given number."""
         if self.holder(name) == (lease_id, number):
             self.unbind(name)
 
     def holder(self, name: str) -> tuple[str, int] | None:
-        """Return the lease that holds a name and the number of its claim, or None."""
+        """Return the lease ID and claim number under which a name is bound, or None if it is not bound."""
         binding = self._names.get(name)
         if binding is None:
             return None
@@ -116,14 +116,14 @@ class ReplicatedTable(LeaseTable):
         )
 
     def taken_from(self, lease_id: str, number: int) -> list[Refusal] | None:
-        """Return the names that a lease has lost, or None if the lease or number is unknown."""
+        """Return the names that a lease no longer owns, or None if the lease or sequence number is unknown."""
         lease = self._leases.get(lease_id)
         return lease.refusals() if lease is not None and lease.number == number else None
 
     # ------------------------------------------------------------------------------------------------ snapshots
 
     def saved(self) -> SavedTable:
-        """Return the contents for a snapshot."""
+        """Return the contents of the table as a snapshot."""
         indexes = {lease_id: index for index, lease_id in enumerate(self._leases)}
         return SavedTable(
             self._revision,
@@ -155,7 +155,7 @@ class ReplicatedTable(LeaseTable):
         )
 
     def restore(self, saved: SavedTable) -> None:
-        """Replace the content by a snapshot, and report all services that change."""
+        """Replace the contents of the table with a snapshot, and report each service that changed."""
         before = {service: of_service.revision for service, of_service in self._by_service.items()}
         leases = [_restored(one) for one in saved.leases]
         self._revision = saved.revision

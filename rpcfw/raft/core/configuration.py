@@ -27,7 +27,7 @@ class Configuration:
 
     @property
     def is_joint(self) -> bool:
-        """Whether two majorities are needed."""
+        """Whether a membership change is in progress, so both the old and the new voters must form a majority."""
         return bool(self.outgoing)
 
     @property
@@ -40,9 +40,10 @@ class Configuration:
         return node in self.voters or node in self.outgoing
 
     def reached(self, values: Mapping[str, int]) -> int:
-        """Return the highest value reached by a majority, or by both majorities in a joint configuration.
+        """Return the highest value, such as a log index, that a majority of the voters has reached.
 
-        A voter without a value counts as 0. The result is 0 if there are no voters.
+        A joint configuration requires a majority of both the old and the new voters. A voter without a value counts as
+        0. The result is 0 if there are no voters.
         """
         value = _reached_by_majority(self.voters, values)
         return min(value, _reached_by_majority(self.outgoing, values)) if self.outgoing else value

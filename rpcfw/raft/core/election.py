@@ -62,7 +62,7 @@ class Election:
 
     @property
     def recovering(self) -> Mapping[str, int]:
-        """The recovering voters whose votes were needed to win, with their recovery numbers."""
+        """The recovery number of each recovering voter whose vote was needed to win the election."""
         return {} if self._has_majority else self._recovering
 
     @property
@@ -82,7 +82,7 @@ class Election:
 
     @property
     def lost(self) -> bool:
-        """Whether a majority has become impossible."""
+        """Whether this node can no longer get enough votes to win the election."""
         return self._replica.log.configuration.reached(self._open) == 0
 
 

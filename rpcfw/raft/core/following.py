@@ -57,7 +57,7 @@ class Following:
         if first <= log.last_index:
             if first <= replica.commit:
                 raise LogDamaged(
-                    f"{replica.id} has committed entry {first}, but {replica.leader} sent a different one"
+                    f"{replica.id} has committed entry {first}, but {replica.leader} sent a conflicting entry"
                 )
             log.truncate(first)
         log.extend(entries[position:])

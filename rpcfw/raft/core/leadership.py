@@ -27,7 +27,7 @@ class Leadership:
     Attributes:
         progress: the replication progress of each member, including this node.
         successor: the target of a leadership transfer. Commands are rejected while it is set.
-        asked: the successor, once it has the whole log and was sent `TimeoutNow`.
+        asked: the target of the transfer, set after it has received the whole log and has been sent `TimeoutNow`.
     """
 
     def __init__(self, replica: Replica, recovering: Mapping[str, int]) -> None:
@@ -72,7 +72,7 @@ class Leadership:
         return True
 
     def skip(self, ticks: int) -> None:
-        """Account for ticks during which the process was paused. They count against the lease but not the followers."""
+        """Account for ticks missed during a process pause. They shorten the lease but do not time out followers."""
         self._now += ticks
         self._successor_until += ticks
         for progress in self.progress.values():
@@ -116,7 +116,7 @@ class Leadership:
     # -------------------------------------------------------------------------------------------------- entries
 
     def propose(self, data: bytes) -> Entry:
-        """Add a command to the log. It is sent with the next `flush`, together with others."""
+        """Add a command to the log. The next `flush` sends the new entries to the followers in a batch."""
         if self.successor is not None:
             raise NotLeader(self._replica.id, self.successor, is_leaving=True)
         if not self.takes_commands:
@@ -125,7 +125,7 @@ class Leadership:
 
     @property
     def takes_commands(self) -> bool:
-        """Whether a majority could continue if this node crashed. This is briefly false in a new cluster."""
+        """Whether the leader accepts commands. In a new cluster, this is false until its first entry is committed."""
         self._is_founding = self._is_founding and not self._knows_commit
         return not self._is_founding
 
@@ -193,7 +193,7 @@ class Leadership:
             self._hand_over()
 
     def _reached(self, values: dict[str, int]) -> int:
-        """Return the highest value reached by a majority, ignoring recovering members."""
+        """Return the highest log index or heartbeat round that a majority has reached, ignoring recovering members."""
         for member in self._recoveries.pending:
             values.pop(member, None)
         return self._replica.log.configuration.reached(values)
@@ -265,7 +265,7 @@ class Leadership:
         if both := set(new_voters) & set(new_learners):
             raise ChangeRefused(f"{', '.join(sorted(both))} cannot be both voter and learner")
         if self.successor is not None:
-            raise NotYet(f"{self.successor} is taking over as leader; retry there")
+            raise NotYet(f"{self.successor} is taking over as leader; send the request to the new leader")
         if not self._knows_commit or current.is_joint or replica.log.configuration_index > replica.commit:
             raise NotYet("another change may be under way: try again when it is committed")
         self._check_voters(new_voters, current)
@@ -273,7 +273,7 @@ class Leadership:
         return self._change(Configuration(new_voters, outgoing, new_learners))
 
     def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
-        """Reject the new voters if too few of them have the log to elect a leader."""
+        """Raise `NotYet` if a new voter lacks the log, or if too few voters have the log to elect a leader."""
         lacking = [voter for voter in voters if not self.match(voter)]
         new = [voter for voter in lacking if voter not in current.voters]
         if new:
@@ -310,7 +310,7 @@ class Leadership:
 
     @property
     def is_over(self) -> bool:
-        """Whether a configuration in which this node is not a voter has been committed."""
+        """Whether this leader must step down because a committed configuration removed it from the voters."""
         log = self._replica.log
         return (
             not log.configuration.has_voter(self._replica.id)

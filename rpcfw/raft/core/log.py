@@ -24,7 +24,7 @@ class Log:
     Attributes:
         snapshot: the latest snapshot. Some earlier entries may be kept for followers that lag behind.
         synced: the last index that is known to be on disk.
-        truncations: the number of truncations, used to ignore writes that started before one.
+        truncations: how often the log was truncated. Used to ignore writes that started before a truncation.
     """
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
@@ -122,7 +122,7 @@ class Log:
     # ------------------------------------------------------------------------------------------------- changing
 
     def append(self, entry: Entry) -> None:
-        """Add the next entry."""
+        """Append an entry to the log."""
         if entry.index != self.last_index + 1:
             raise ValueError(
                 f"entry {entry.index} cannot follow entry {self.last_index}: indexes must be consecutive"
@@ -133,7 +133,7 @@ class Log:
             self._configurations.append((entry.index, entry.configuration))
 
     def extend(self, entries: Iterable[Entry]) -> None:
-        """Add the next entries."""
+        """Append several entries to the log."""
         for entry in entries:
             self.append(entry)
 
@@ -168,7 +168,7 @@ class Log:
         term = self.term_at(index)
         if term is None:
             raise ValueError(
-                f"entry {index} is not in the log, which has {self.start_index} to {self.last_index}"
+                f"entry {index} is not in the log, which covers indexes {self.start_index} to {self.last_index}"
             )
         configuration = next(its for at, its in reversed(self._configurations) if at <= index)
         return Snapshot(index, term, configuration)
@@ -189,7 +189,7 @@ class Log:
     # ------------------------------------------------------------------------------------------------- writing
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """Return the entries that have not been handed out for writing, and mark them as handed out."""
+        """Return the entries that the driver still has to write to disk. Each entry is returned only once."""
         if self._written == self.last_index:
             return ()
         entries = self.between(self._written + 1, self.last_index)

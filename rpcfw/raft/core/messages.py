@@ -1,7 +1,7 @@
 """Raft messages and persistent state, as dataclasses that any typed codec can serialize.
 
-Names follow figure 2 of the Raft paper. Every message carries its sender's term and name; the receiver is listed next
-to it in `Ready`. Heartbeats are separate messages so that their replies do not wait for a slow disk.
+Names follow figure 2 of the Raft paper. Every message carries its sender's term and name, and `Ready` pairs each
+message with its receiver. Heartbeats are separate messages so that their replies do not wait for a slow disk.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ class RequestVote:
 
     Attributes:
         pre_vote: only check whether the sender would win. `term` is the term it would start (thesis, 9.6).
-        transfer: the leader asked the sender to take over, so voters must not reject it in favour of that leader.
+        transfer: whether the leader asked the sender to take over. If so, voters must not reject the request just
+            because they still have a leader.
     """
 
     term: int
@@ -116,7 +117,7 @@ class Heartbeat:
     Rounds are numbered, so a reply shows how recently the follower accepted the sender as its leader.
 
     Attributes:
-        recovered: the number of the receiver's recovery, if that recovery is complete.
+        recovered: the receiver's recovery number, set once the receiver has recovered from a possible disk loss.
     """
 
     term: int
@@ -150,7 +151,7 @@ class InstallSnapshot:
 
     The sender's driver streams the application state with the message. The receiver's driver passes the message to its
     node after the whole state has arrived. The leader repeats the message after `Options.snapshot_ticks`; the driver
-    should ignore this while a transfer is in progress.
+    should ignore the repeated message while a transfer is in progress.
     """
 
     term: int

@@ -195,7 +195,9 @@ class Node:
     def snapshot_at(self, index: int) -> Snapshot:
         """Return the metadata for a snapshot of the application state after entry `index`."""
         if index > self._replica.handed_out:
-            raise ValueError(f"entry {index} was not applied yet: the last one is {self._replica.handed_out}")
+            raise ValueError(
+                f"entry {index} was not applied yet: the last applied entry is {self._replica.handed_out}"
+            )
         return self._replica.log.snapshot_at(index)
 
     def compact(self, snapshot: Snapshot, keep: int = 1000) -> None:
@@ -232,8 +234,9 @@ class Node:
     def skip(self, ticks: int) -> None:
         """Account for ticks during which the process was paused.
 
-        Messages sent during the pause are still unread. A leader therefore does not count the pause against its
-        followers, but does count it against its lease. A follower does not start an election on the next tick.
+        Messages sent during the pause are still unread. A leader therefore does not treat its followers as
+        unresponsive, although the pause still shortens its lease. A follower does not start an election on the next
+        tick.
         """
         if self._leadership is not None:
             self._leadership.skip(ticks)
@@ -255,7 +258,7 @@ class Node:
             self._conclude()
 
     def _conclude(self) -> None:
-        """Change the role if the election is decided."""
+        """Change this node's role if the election has been won or lost."""
         election = self._election
         if election is None:
             return
@@ -315,13 +318,15 @@ class Node:
                 self._conclude()
 
     def _hear(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> Following | None:
-        """Record a message from a leader. If its term is outdated, reject it and return None."""
+        """Record a message from a leader. If the message has an outdated term, reject it and return None."""
         if message.term < self.term:
             self._replica.send(message.sender, AppendReply(self.term, self.id, accepted=False, index=0))
             return None
         if self._following is None or message.term > self.term or self.leader != message.sender:
             if message.term == self.term and self.leader is not None:
-                raise LogDamaged(f"{self.leader} and {message.sender} both lead term {self.term}")
+                raise LogDamaged(
+                    f"{self.leader} and {message.sender} both claim to be the leader of term {self.term}"
+                )
             self._follow(message.term, message.sender)
         self._silence = self._elapsed = 0
         return self._following

@@ -40,15 +40,15 @@ class Options:
             raise ValueError("max_in_flight, max_batch_bytes and snapshot_ticks must be at least 1")
         if self.lease_drift is not None and not self.lease_drift >= 1:
             raise ValueError(
-                f"lease_drift={self.lease_drift} must be at least 1: it is the ratio of two clocks"
+                f"lease_drift={self.lease_drift} must be at least 1: it is the ratio of two clock speeds"
             )
 
     @property
     def lease_ticks(self) -> int:
         """The duration of the leader's lease after a heartbeat round, or a negative number if leases are disabled.
 
-        A follower rejects votes for `election_ticks` after a heartbeat. One tick is subtracted on each side, because
-        messages arrive between ticks.
+        A follower rejects votes for `election_ticks` after a heartbeat. The lease is shortened by one tick for the
+        leader and one for the follower, because messages arrive between ticks.
         """
         return -1 if self.lease_drift is None else int((self.election_ticks - 1) / self.lease_drift) - 1
 
@@ -73,7 +73,7 @@ class ChangeRefused(Exception):
 
 
 class NotYet(ChangeRefused):
-    """Raised when a change is rejected temporarily and can be retried."""
+    """Raised when a membership change is not possible yet and can be retried later."""
 
 
 class LogDamaged(RuntimeError):

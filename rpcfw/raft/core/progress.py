@@ -28,7 +28,7 @@ class Progress:
     Attributes:
         match: the last index that matches the leader's log and is synced.
         next: the index of the next entry to send.
-        heard_at: the leader's tick at the follower's last reply.
+        heard_at: the leader's tick count when the follower last replied.
         round: the latest heartbeat round that the follower has acknowledged.
     """
 
@@ -101,7 +101,8 @@ class Progress:
     def refused(self, reply: AppendReply, log: Log) -> None:
         """Handle a rejected append by moving back to the last index that could match.
 
-        Only the reply to the latest probe counts. While pipelining, rejections of acknowledged entries are outdated.
+        Only the reply to the latest probe counts. While pipelining, a rejection of entries that were already
+        acknowledged is ignored.
         """
         if self.flow is Flow.PROBE:
             if reply.prev_index != self.next - 1:

@@ -12,7 +12,7 @@ from rpcfw.raft.core.ready import ReadIndex
 
 
 class ReadQueue:
-    """Reads that wait for a round of heartbeats, or for its replies."""
+    """Read requests that are waiting for a heartbeat round to confirm that this node is still the leader."""
 
     def __init__(self) -> None:
         self._waiting: list[int] = []
@@ -24,17 +24,17 @@ class ReadQueue:
 
     @property
     def wants_round(self) -> bool:
-        """Whether reads are waiting and no round is in progress."""
+        """Whether a heartbeat round should start, because reads are waiting and no round is in progress."""
         return bool(self._waiting) and not self._asked
 
     def begin_round(self, number: int, commit: int) -> None:
-        """Assign all waiting reads to this round."""
+        """Assign all waiting reads to the given heartbeat round."""
         if self._waiting:
             self._asked.append((number, commit, self._waiting))
             self._waiting = []
 
     def end_round(self, number: int) -> list[ReadIndex]:
-        """Return the reads of this round and earlier ones, now that a majority has replied."""
+        """Return the reads that are confirmed now that a majority has acknowledged the given heartbeat round."""
         done: list[ReadIndex] = []
         while self._asked and self._asked[0][0] <= number:
             _, index, tickets = self._asked.popleft()

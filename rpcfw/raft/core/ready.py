@@ -29,7 +29,7 @@ class Stored:
 class ReadIndex:
     """The result of a read request. The read can be served once entry `index` is applied.
 
-    If `index` is None, the node is no longer the leader and the read must be retried on the new one.
+    If `index` is None, the node is no longer the leader and the read must be retried on the new leader.
     """
 
     ticket: int
@@ -62,5 +62,5 @@ class Ready:
 
     @property
     def must_sync(self) -> bool:
-        """Whether there is anything to write."""
+        """Whether this `Ready` contains data that must be written and synced to disk."""
         return self.hard_state is not None or self.snapshot is not None or bool(self.entries)

@@ -29,11 +29,11 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Recovery:
-    """The leader's record of one member's recovery.
+    """The leader's record of a member that is recovering from a possible disk loss.
 
     Attributes:
         number: the recovery number that the member picked.
-        ends_at: the index that the member must reach.
+        ends_at: the log index that the member must sync to complete its recovery.
         heard_in: the heartbeat round in which the leader learned of the recovery.
         is_told: whether the member was notified that its recovery is complete.
     """
@@ -45,7 +45,7 @@ class Recovery:
 
 
 class Recoveries:
-    """The recoveries known to a leader.
+    """Tracks, on the leader, the members that are recovering from a possible disk loss.
 
     Args:
         numbers: the recovery numbers of the members that voted for the leader.
@@ -60,7 +60,7 @@ class Recoveries:
         self._over: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
-        """Return whether a reply reports a recovery that is not known yet."""
+        """Return whether a member's reply carries a recovery number that the leader has not seen yet."""
         known = self.pending.get(member) or self._over.get(member)
         return number != 0 and (known is None or known.number != number)
 
@@ -78,8 +78,8 @@ class Recoveries:
     def hear(self, member: str, number: int, to_round: int = 0) -> bool:
         """Record a reply with the given recovery number, which is 0 if the member is not recovering.
 
-        A 0 in reply to a later heartbeat round means that the recorded recovery is outdated: it belongs to a disk that
-        was also replaced.
+        If the member reports 0 in a heartbeat round that started after its recovery was recorded, the record is
+        outdated. It refers to a disk that has since been replaced too.
 
         Returns:
             False if the reply was sent before the member lost its disk.

@@ -1,6 +1,6 @@
 """The state that all roles share: term, vote, log, commit index and outgoing messages.
 
-The roles modify this state; it makes no decisions itself. See "State" in figure 2 of the Raft paper.
+The roles modify this state and make all decisions. See "State" in figure 2 of the Raft paper.
 """
 
 from __future__ import annotations
@@ -71,12 +71,12 @@ class Replica:
         self._restored = snapshot
 
     def take_restored(self) -> Snapshot | None:
-        """Return the restored snapshot if it has not been handed out for writing yet."""
+        """Return the snapshot received from the leader, unless it was already passed to the driver for writing."""
         restored, self._restored = self._restored, None
         return restored
 
     def take_hard_state(self) -> HardState | None:
-        """Return the hard state if it changed since it was last handed out for writing."""
+        """Return the hard state if it has changed since it was last passed to the driver for writing."""
         if self._matches(self._written):
             return None
         self._written = HardState(self.term, self.vote, self.recovery)
