@@ -1,4 +1,4 @@
-"""Client and server middleware, one per module. For authentication, see `rpcfw.auth`."""
+"""Built-in client and server middleware. For authentication, see `rpcfw.auth`."""
 
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.broadcast import Broadcast

@@ -39,9 +39,10 @@ class AdaptiveLimit:
     Calls are also rejected while the event loop lags by more than `max_lag_s`. This threshold is halved for sheddable
     calls and doubled for critical calls.
 
-    If the loop has been continuously busy for half of `max_lag_s`, a call must start within a tenth of `max_lag_s` from
-    the start of the loop iteration. As a result, short bursts are queued and sustained overload is rejected. Note that
-    a CPU-heavy call can delay a fast call enough for it to be rejected.
+    A stricter threshold applies once the event loop has been continuously busy for half of `max_lag_s`. A call is then
+    rejected if it starts more than a tenth of `max_lag_s` after the current loop iteration began. As a result, short
+    bursts are queued and sustained overload is rejected. Note that a CPU-heavy call can delay a fast call enough for it
+    to be rejected.
 
     Streaming calls can be rejected when they start, but do not count towards the limit afterwards. Use
     `ConcurrencyLimit` to limit them.

@@ -148,7 +148,7 @@ class Attempts:
         return self._call
 
     def _why_not(self, error: RpcError) -> str:
-        """Return the reason why the error is not retryable, or an empty string. Timing is not considered."""
+        """Return why the error is not retryable, or an empty string if it is. Time limits are not checked."""
         method = self._call.method
         if error.code not in _RETRIED:
             return f"{error.code.name} is not retryable"
@@ -177,7 +177,10 @@ class Attempts:
         return why
 
     def _retries_until_deadline(self, error: RpcError) -> bool:
-        """Return whether to retry until the deadline, because only the original server knows the call's outcome."""
+        """Return whether the call should be retried until its deadline, regardless of the attempt limit.
+
+        This is the case when only the original server knows the call's outcome.
+        """
         call = self._call
         if self._last == 1 or call.deadline == math.inf or call.method.idempotent:
             return False
@@ -240,7 +243,7 @@ class Attempts:
         self._mark_tried(error)
 
     def _use_route(self, route: CallRoute, redirects: int) -> None:
-        """Switch to a new route, preserving the tried nodes and the notes of the previous one."""
+        """Replace the call's `CallRoute`, keeping its notes and its record of the nodes that were already tried."""
         before, route.redirects = self._call.route, redirects
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every

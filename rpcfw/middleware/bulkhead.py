@@ -21,8 +21,8 @@ class Bulkhead:
     """Middleware that limits each service's concurrent calls to a fraction of `max_running`.
 
     Calls over the limit are rejected with `RESOURCE_EXHAUSTED` and `executed=False`. The fractions may add up to more
-    than 1, since services are rarely all busy at once. A streaming reply counts until the stream ends. Within each
-    service, priorities work as in `ConcurrencyLimit`.
+    than 1, since services are rarely all busy at once. A streaming reply counts towards the limit until the stream
+    ends. Within each service, priorities work as in `ConcurrencyLimit`.
 
     Args:
         max_running: The number of concurrent calls that the server can handle. Must be at least 1.

@@ -117,9 +117,11 @@ class ConcurrencyLimit:
             timer.cancel()
         if ticket.granted is None:
             slots.give_up(ticket, loop.time())
-            raise self._refusal(call, priority, expected_s, f"it has waited for {longest_s:.3g} s")
+            raise self._refusal(call, priority, expected_s, f"this call has waited for {longest_s:.3g} s")
         if not ticket.granted:
-            raise self._refusal(call, priority, expected_s, "a call of a higher priority took its place")
+            raise self._refusal(
+                call, priority, expected_s, "a call with a higher priority took its place in the queue"
+            )
 
     def _refusal(self, call: Call, priority: Priority, expected_s: float, why: str = "") -> RpcError:
         slots = self._slots

@@ -1,4 +1,4 @@
-"""Retries failed notifications in the background.
+"""Retries failed calls that return no result, such as notifications, in the background.
 
 The caller continues as soon as the call is queued. The queue is bounded and kept in memory, so calls that must survive
 a restart need persistent storage instead. Based on Dubbo's failback cluster strategy.

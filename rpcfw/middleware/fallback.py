@@ -90,7 +90,10 @@ class Fallback:
             whole = self._answers.get(method.service)
             answer = getattr(whole, method.attribute, None) if whole is not None else None
         if answer is not None and not callable(answer):
-            raise TypeError(f"the fallback of {method.path} is {answer!r}; pass a function, or use Failsafe")
+            raise TypeError(
+                f"the fallback of {method.path} is {answer!r}; pass a function, or use Failsafe "
+                "to return a fixed value"
+            )
         found: Callable[..., Any] | None = answer
         return found
 

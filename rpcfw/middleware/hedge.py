@@ -1,8 +1,8 @@
 """Request hedging: sends a slow call to a second node and uses the first reply.
 
-See Dean and Barroso, "The Tail at Scale" (CACM 2013). Hedging at the 95th percentile reduces tail latency for about 5%
-more calls. Failures and server pushback are handled as in gRPC proposal A6: a definitive reply ends the call, but a
-node failure does not.
+See Dean and Barroso, "The Tail at Scale" (CACM 2013). Hedging at the 95th percentile reduces tail latency at the cost
+of about 5% more calls. Failures and server pushback are handled as in gRPC proposal A6: a definitive reply ends the
+call, but a node failure does not.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ _READING_S = 0.02
 class Hedge:
     """Client middleware that reduces tail latency by sending a second attempt when a call is slow.
 
-    Only unary calls to idempotent methods are hedged. Broadcast calls and calls pinned to a node are not. When one
-    attempt gets a reply, the others are cancelled on their servers. When one attempt fails, the others continue.
+    Only unary calls to idempotent methods are hedged. Broadcast calls and calls pinned to a node are never hedged. When
+    one attempt gets a reply, the others are cancelled on their servers. When one attempt fails, the others continue.
     Hedging stops for a call if a server responds with `RESOURCE_EXHAUSTED` or with `retry_after_s` in the error
     details.
 
-    A call that finishes in time only allocates a `CallRoute`. The first attempt runs in the caller's task, and all
-    calls share one timer.
+    The overhead is small: a call that finishes before the hedging delay only allocates a `CallRoute`. The first attempt
+    runs in the caller's task, and all calls share one timer.
 
     Args:
         after_s: The delay before the next attempt, in seconds. If `percentile` is also set, this delay is used only
@@ -59,8 +59,8 @@ class Hedge:
         percentile: The percentile of the method's recent latencies to use as the delay, between 0 and 1. Defaults to
             0.95 if `after_s` is not set.
         max_hedges: The maximum number of additional attempts.
-        budget: Limits the fraction of calls that are hedged. The default allows one call in ten. You can pass the
-            budget of the client's `Retry`, which then makes the deposits.
+        budget: Limits the fraction of calls that are hedged. The default allows one call in ten. You can share the
+            budget of the client's `Retry` middleware. In that case, `Retry` refills the budget.
 
     Example:
         ```python
@@ -152,7 +152,7 @@ class Hedge:
 
 
 class _HedgedCall(Race):
-    """A race in which each additional attempt takes a token from the budget."""
+    """The concurrent attempts of a hedged call. Each additional attempt takes a token from the budget."""
 
     __slots__ = ("_delay_s", "_hedge", "_is_explained", "_left")
 
@@ -220,7 +220,7 @@ class _HedgeTimer:
             self._schedule(due)
 
     def discard(self, race: _HedgedCall) -> bool:
-        """Unschedule a race and return whether it was scheduled."""
+        """Cancel the next scheduled attempt of a hedged call, and return whether an attempt was scheduled."""
         return self._dues.pop(race, None) is not None
 
     def _schedule(self, at: float) -> None:

@@ -79,7 +79,7 @@ Shed = LoadShedding  # the older name
 
 
 class _Expectation:
-    """The recent durations and the probe state of one method."""
+    """Tracks a method's recent call durations and when to let the next probe call through."""
 
     __slots__ = ("_passed_at", "_refused", "durations")
 

@@ -49,7 +49,8 @@ class Propagate:
             check_text(name, "names", 'Propagate("user", "tenant")')
             if not name or name != name.lower():
                 raise ValueError(
-                    f"names: {name!r} must be a non-empty, lowercase metadata name: {name.lower()!r}"
+                    f"names: {name!r} must be a non-empty, lowercase metadata name"
+                    + (f"; use {name.lower()!r} instead" if name else "")
                 )
             if name.startswith(":"):
                 fix = "; use PropagatePriority()" if name == ":priority" else ""

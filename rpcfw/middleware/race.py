@@ -26,7 +26,7 @@ class Race:
     Args:
         handler: The handler that makes each attempt.
         call: The call. All attempts share its route, so that they go to different nodes.
-        is_answer: A predicate for errors that end the race like a result.
+        is_answer: A function that returns whether an error is final. A final error ends the race, as a result does.
         ending: A set that keeps references to the tasks until they finish.
 
     Attributes:
@@ -134,7 +134,10 @@ class Race:
 
 
 def with_route(call: Call) -> Call | None:
-    """Return the call with a route that its attempts can share, or `None` for a pinned or broadcast call."""
+    """Return the call with a `CallRoute` that all of its attempts share.
+
+    Returns `None` if the call is a broadcast or is pinned to a node.
+    """
     if call.route is None:
         return msgspec.structs.replace(call, route=CallRoute())
     return None if call.route.every or call.route.pinned is not None else call

@@ -14,7 +14,7 @@ from rpcfw.errors import RpcError
 
 
 class MoreAttempts(Protocol):
-    """The retry decisions that `RepeatedReply` depends on."""
+    """The protocol that `RepeatedReply` uses to decide whether and when to retry a call."""
 
     def wait_s(self, error: RpcError) -> float | None:
         """Return the delay before the next attempt, or `None` if the call must not be retried."""

@@ -35,7 +35,10 @@ _stacked: ContextVar[list[Retry] | None] = ContextVar("rpcfw_stacked", default=N
 
 @contextlib.contextmanager
 def retries_in_stack() -> Iterator[list[Retry]]:
-    """Collect every `Retry` that wraps a handler inside the block, including those nested in other middleware."""
+    """Collect the `Retry` instances that are applied to a handler during the `with` block.
+
+    This includes instances that are nested in other middleware.
+    """
     found: list[Retry] = []
     token = _stacked.set(found)
     try:
@@ -50,12 +53,12 @@ class Retry:
     A call is retried only if it definitely did not run, its method is idempotent, or the server can deduplicate it. A
     streaming call is not retried once its request stream has been read or its first reply item has been delivered.
 
-    If the error details contain `retry_after_s`, the next attempt waits at least that long. If that exceeds
+    If the error details contain `retry_after_s`, the next attempt waits at least that long. If this delay exceeds
     `max_wait_s` or the remaining time, the call fails immediately. Calls rejected by the client's own size or load
     limits are retried only if the error has `retry_after_s`.
 
-    If a call with an idempotency key has an unknown outcome, it is retried only on the original server. If it has a
-    deadline, it is retried until then, regardless of `attempts`.
+    If a call with an idempotency key has an unknown outcome, it is retried only on the original server. If such a call
+    has a deadline, it is retried until the deadline, regardless of `attempts`.
 
     A `Redirect` to a known node is followed up to five times. Redirects do not count as attempts or use the budget.
 

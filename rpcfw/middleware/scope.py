@@ -19,11 +19,11 @@ def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -
     Args:
         what: An interface, or a marker class to select all methods with that marker.
         middleware: The middleware to apply, outermost first.
-        methods: The names of the interface methods to select. Defaults to all methods. They are also selected in
+        methods: The names of the interface methods to select. Defaults to all methods. The selection also applies to
             services that extend the interface.
 
     Raises:
-        ValueError: If the interface has no method with one of the names.
+        ValueError: If a name in `methods` is not a method of the interface.
         InterfaceError: If `what` is not an interface.
 
     Example:

@@ -2,8 +2,8 @@
 
 The `[services]` table maps each service to a list of URLs, or to a table with `version` and `endpoints`. The key `"*"`
 matches all other services. To update the file from a program, write a new file and rename it over the old one. A file
-that is modified in place is only loaded once it has been unchanged for one interval. Based on Prometheus's file-based
-discovery.
+that is modified in place is only loaded once it has been unchanged for one polling interval. Based on Prometheus's
+file-based discovery.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class FileRegistry:
             await asyncio.sleep(self._interval_s)
 
     async def _read_file(self) -> None:
-        """Read the file if it has changed, and set `problem`."""
+        """Read the file if it has changed, and store any error message in `problem`."""
         loop = asyncio.get_running_loop()
         try:
             # Use a thread, because a network file system or a large file can be slow.
@@ -174,7 +174,7 @@ class FileRegistry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _FileCheck:
-    """The result of checking the file. `fault` is the error message if it could not be parsed."""
+    """The result of checking the file. `fault` is the error message if the file could not be parsed."""
 
     state: _State
     read: bool = False
@@ -183,7 +183,7 @@ class _FileCheck:
 
 
 def _check_file(path: str, taken: _State | None, seen: _State | None) -> _FileCheck:
-    """Read a file and parse it, unless it is unchanged or still being written. Raises OSError."""
+    """Read a file and parse it, unless it is unchanged or still being written. May raise `OSError`."""
     if not stat.S_ISREG(os.stat(path).st_mode):
         raise OSError(errno.EINVAL, "it is not a file")
     with open(path, "rb") as file:

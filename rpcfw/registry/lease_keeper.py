@@ -1,4 +1,4 @@
-"""Creates, renews and removes a process's registrations in a store with leases.
+"""Creates, renews and removes a process's registrations in a lease-based store such as etcd or Redis.
 
 A single task performs all operations in order, so operations on the same key never race. Like a Kubernetes controller,
 it reconciles the store with the desired state and keeps retrying through outages. A `LeaseStore` communicates with the
@@ -60,7 +60,7 @@ class LeaseKeeper:
     """Maintains a process's registrations in one store.
 
     Args:
-        store: The store.
+        store: The store that holds the registrations.
         lease_s: The lease duration. Leases are renewed after a third of this time.
         timeout_s: How long `register()` waits for the store.
         report: Called with each error message, and with an empty string on recovery.
@@ -153,7 +153,7 @@ class LeaseKeeper:
         return stack[-1] if stack else None
 
     def _drop(self, block: _Block) -> bool:
-        """Remove a `register()` context, and return whether this changed the desired state."""
+        """Stop tracking a `register()` block, and return whether the store needs to be updated as a result."""
         key = block.registration.key
         stack = self._held.get(key, [])
         if block not in stack:
@@ -220,7 +220,10 @@ class LeaseKeeper:
             await self._change_until(self._renew_at)
 
     async def _change_until(self, until: float) -> None:
-        """Wait until `until` or until the desired state changes, so that a backoff does not delay new registrations."""
+        """Sleep until the time `until`, but wake early if a registration is added or removed.
+
+        This prevents a backoff from delaying new registrations.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await self._changed.wait()

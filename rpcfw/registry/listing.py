@@ -49,7 +49,7 @@ class Listing:
         for name, written in services.items():
             service = name.strip()
             if service in self._of:
-                raise ListingError(service, "it is listed twice; keep one of them")
+                raise ListingError(service, "this service is listed twice; remove one of the entries")
             version = ""
             urls = written
             if isinstance(written, Mapping):
@@ -57,7 +57,7 @@ class Listing:
             self._of[service] = version, _endpoints(service, urls)
 
     def registrations(self, service: str) -> frozenset[Registration]:
-        """Return the registrations of a service, which are empty if it is not listed."""
+        """Return the registrations of a service. The result is empty if the service is not listed."""
         version, endpoints = self._of.get(service) or self._of.get(ANY) or ("", ())
         return frozenset(Registration(service, endpoint, version) for endpoint in endpoints)
 
@@ -93,7 +93,7 @@ def _endpoints(service: str, urls: object) -> tuple[Endpoint, ...]:
         except ValueError as error:
             raise ListingError(service, str(error), url) from None
         if endpoint.address in endpoints:
-            raise ListingError(service, f"{endpoint.address} is listed twice; keep one of them", url)
+            raise ListingError(service, f"{endpoint.address} is listed twice; remove one of the entries", url)
         endpoints[endpoint.address] = endpoint
     if len(endpoints) > MAX_LISTED:
         raise ListingError(service, f"{len(endpoints):,} endpoints exceed the limit of {MAX_LISTED:,}")

@@ -57,13 +57,14 @@ def _services(path: str, text: str, content: Any) -> dict[str, Any]:
     written = members.get("format", 0)
     if not isinstance(written, int) or written > FORMAT:
         raise ListingFileError(
-            f"{path}, line {_line(text, 'format')}: written by a newer rpcfw: its format is {written!r}, and this "
+            f"{path}, line {_line(text, 'format')}: the file was written by a newer rpcfw: "
+            f"its format is {written!r}, and this "
             f"version reads up to {FORMAT}; update rpcfw"
         )
     services = members.get("services")
     if not isinstance(services, dict):
         raise ListingFileError(
-            f"{path}, line 1: lacks the table 'services', which names each service and its URLs"
+            f"{path}, line 1: the 'services' table is missing; add it and list the URLs of each service"
         )
     return services
 
@@ -119,7 +120,10 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
 
 
 def _line(text: str, *words: str) -> int:
-    """Search for the words in order and return the line number of the last match. Missing words are skipped."""
+    """Find the line to report in an error by searching the text for each word in turn.
+
+    Words that are not found are skipped. Returns the line number of the last match.
+    """
     at = 0
     for word in words:
         found = re.compile(rf"(?<!\w){re.escape(word)}(?!\w)").search(text, at)

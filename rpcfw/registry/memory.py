@@ -52,7 +52,7 @@ class MemoryStore:
     def stop(self, *, forget: bool = False) -> None:
         """Simulate an outage until `start()`.
 
-        Leases do not expire meanwhile. Set `forget` to drop all registrations.
+        Leases do not expire during the outage. Set `forget` to drop all registrations.
         """
         self._stopped = "the in-memory store is stopped; call its start() method"
         for entry in self._entries.values():
@@ -87,7 +87,7 @@ class MemoryStore:
         return number
 
     def leave(self, number: int) -> None:
-        """Stop notifying a registry."""
+        """Unsubscribe a registry from changes."""
         self._registries.pop(number, None)
 
     def put(self, registration: Registration, owner: object) -> None:
@@ -175,8 +175,8 @@ class _Entry:
 
     Attributes:
         registration: The registration.
-        owner: A token that is unique to one `MemoryRegistry.register()` call. It prevents a replaced server from
-            renewing or removing its successor's entry.
+        owner: A token that is unique to one `MemoryRegistry.register()` call. It prevents an old server from renewing
+            or removing the entry of the server that replaced it.
         timer: Removes the entry when its lease expires. `None` during an outage.
     """
 
@@ -260,7 +260,10 @@ class MemoryRegistry:
     # -------------------------------------------------------------------------------------- for the store
 
     def soon(self, function: Callable[[], None]) -> None:
-        """Schedule a function for the next event loop iteration. In a simulation, it runs on this registry's host."""
+        """Schedule a function for the next event loop iteration.
+
+        In a simulation, the function runs on this registry's simulated host.
+        """
         asyncio.get_running_loop().call_soon(function, context=self._context)
 
     def renew(self) -> None:

@@ -92,7 +92,7 @@ def registry_schemes(*, openers: Mapping[str, Opener] = MappingProxyType({})) ->
 
 
 def near_scheme(url: str, schemes: Sequence[str]) -> str:
-    """Return the known scheme closest to that of the URL, for a "did you mean" hint, or an empty string."""
+    """Suggest a known scheme for a URL with a misspelled scheme. Return an empty string if none is similar."""
     import difflib
 
     return next(iter(difflib.get_close_matches(_scheme(url), schemes, n=1)), "")

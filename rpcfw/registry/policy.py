@@ -17,8 +17,8 @@ class Registry(Protocol):
     a registration, but `close()` does.
 
     A registry that polls may also define `def resolve_now(self, service: str) -> None`. Clients call it when they lose
-    a server, and once per second while a listed server is unavailable or no server is listed. It must not block, and it
-    must rate-limit its own requests.
+    a server, and once per second while a listed server is unavailable or no server is listed. The method must not
+    block, and it must rate-limit its own requests.
 
     Example:
         ```python
@@ -45,7 +45,7 @@ class Registry(Protocol):
         ...
 
     def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """Yield all registrations of a service, first when they are known and then after each change.
+        """Yield all registrations of a service as soon as they are available, and again after each change.
 
         Each item is a complete snapshot that differs from the previous one. Several changes may be combined. The
         iterator neither ends nor raises during an outage. To stop it, call `aclose()` or cancel the consuming task.

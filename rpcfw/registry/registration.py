@@ -1,7 +1,7 @@
 """Service registrations and their JSON encoding.
 
-Anyone with access to a registry can write to it, so registrations are validated, limited in size, and cannot carry
-trust settings. Use TLS to verify a server's identity.
+Anyone with access to a registry can write to it, so registrations are validated, limited in size, and cannot contain
+TLS trust settings. Use TLS to verify a server's identity.
 """
 
 from __future__ import annotations
@@ -97,14 +97,17 @@ class Registration:
             raise ValueError(f"not a registration: {error}") from None
         if wire.format > FORMAT:
             raise ValueError(
-                f"a registration written by a newer rpcfw: its format is {wire.format}, and this version reads up to "
+                f"the registration was written by a newer rpcfw: its format is {wire.format}, "
+                "and this version reads up to "
                 f"{FORMAT}; update rpcfw"
             )
         if not wire.service:
             raise ValueError("not a registration: the service name is missing")
         endpoint = Endpoint.parse(wire.endpoint)
         if len(endpoint.labels) > MAX_LABELS:
-            raise ValueError(f"{endpoint.address} has {len(endpoint.labels)} labels, more than {MAX_LABELS}")
+            raise ValueError(
+                f"{endpoint.address} has {len(endpoint.labels)} labels, but the limit is {MAX_LABELS}"
+            )
         return cls(wire.service, public(endpoint), wire.version, wire.instance, wire.started_at)
 
 
@@ -128,7 +131,7 @@ def public(endpoint: Endpoint) -> Endpoint:
 def from_network(data: bytes | str) -> Registration:
     """Parse an untrusted registration, accepting only network endpoints.
 
-    Other endpoints raise `ValueError`, so that an entry cannot direct clients to one of their local socket files.
+    Other endpoints raise `ValueError`, so that a registry entry cannot make a client connect to a local Unix socket.
     """
     registration = Registration.from_json(data)
     if registration.endpoint.scheme not in NETWORK_SCHEMES:

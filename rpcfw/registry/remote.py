@@ -52,7 +52,7 @@ class Backoff:
 
 
 class Problems:
-    """Tracks the current errors of several tasks and exposes the first one.
+    """Tracks the current error message of several background tasks and reports the first error.
 
     Args:
         tell: Called whenever the first error changes, with an empty string if there are no errors left.
@@ -81,7 +81,7 @@ class Problems:
 
 
 class EntryReader:
-    """Reads the entries of one store, and logs each invalid one once."""
+    """Parses the entries of a registry store. Each invalid entry is logged only once."""
 
     def __init__(self, store: str) -> None:
         self._store = store
@@ -92,7 +92,7 @@ class EntryReader:
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
-                raise ValueError(f"it contains the registration for {registration.key}")
+                raise ValueError(f"the entry contains the registration for {registration.key}")
         except ValueError as error:
             self._log_once(key, str(error))
             return None
@@ -114,7 +114,7 @@ def bytes_of(registration: Registration) -> bytes:
     if host in _UNSPECIFIED:
         raise ValueError(
             f"{registration.endpoint.address} is an address to listen on, not to connect to: "
-            "register an address of its host"
+            "register a specific IP address or the host name instead"
         )
     data = registration.to_json()
     from_network(data)
@@ -160,6 +160,7 @@ def seconds(url: str, name: str, text: str) -> float:
         value = 0.0
     if not 0 < value <= 86_400:
         raise ValueError(
-            f"{without_password(url)!r}: {name}={text!r} must be a number of seconds, over 0 and at most 86400"
+            f"{without_password(url)!r}: {name}={text!r} must be a number of seconds, "
+            "greater than 0 and at most 86400"
         )
     return value

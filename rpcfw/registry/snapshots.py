@@ -28,8 +28,8 @@ class SnapshotHub:
     Args:
         first: Called with the service name when its first watcher starts.
         last: Called with the service name when its last watcher is closed or cancelled, or when the hub is closed.
-        limit: The maximum number of registrations per service. Beyond it, a warning is logged and the first ones in key
-            order are kept, so that all clients agree.
+        limit: The maximum number of registrations per service. If there are more, a warning is logged and the list is
+            sorted by key and truncated, so that all clients see the same registrations.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class SnapshotHub:
         self._notifier.notify(service)
 
     def publish_view(self, service: str, view: Iterable[Registration]) -> None:
-        """Publish a live view of a service's registrations. It is copied only when a watcher needs a snapshot."""
+        """Publish a live view of a service's registrations. The view is copied only when a watcher needs a snapshot."""
         if not self.closed:
             self._views[service] = view
             self._notifier.notify(service)

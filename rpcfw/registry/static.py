@@ -1,4 +1,4 @@
-"""A registry with a fixed list of endpoints, for each service or for all of them."""
+"""A registry with fixed endpoints, which are either listed per service or shared by all services."""
 
 from __future__ import annotations
 

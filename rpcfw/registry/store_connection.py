@@ -33,7 +33,10 @@ def tls_context(url: str, options: Mapping[str, str]) -> ssl.SSLContext:
 
 
 def check_tls_files(url: str, options: Mapping[str, str]) -> None:
-    """Check the TLS files for a library that passes them to OpenSSL without decoding them. Raises ValueError."""
+    """Raise `ValueError` unless OpenSSL can read the TLS files as they are.
+
+    Use this for client libraries that pass the file paths directly to OpenSSL.
+    """
     context = tls_context(url, options)
     try:
         if options.get("ca"):
@@ -50,7 +53,7 @@ def check_tls_files(url: str, options: Mapping[str, str]) -> None:
 
 @contextlib.contextmanager
 def _naming_files(url: str, files: str) -> Iterator[None]:
-    """Add the file names to an `ssl` error, which does not include them."""
+    """Add the certificate and key file names to errors from the `ssl` module, which omits them."""
     try:
         yield
     except OSError as error:
@@ -69,7 +72,7 @@ def system_error(error: BaseException | None) -> OSError | None:
 
 
 def connection_problem(error: OSError, check: str) -> str:
-    """Describe a socket, resolver or OpenSSL error, followed by a TLS hint or by `check`.
+    """Describe a socket, DNS or OpenSSL error, and append either a TLS hint or the advice given in `check`.
 
     OpenSSL errors are handled separately because their numbers overlap with errno values.
     """
@@ -89,7 +92,10 @@ def connection_problem(error: OSError, check: str) -> str:
 
 
 def host_and_port(text: str, default_port: int) -> tuple[str, int]:
-    """Parse ``host:port`` of a URL. The port is optional, and an IPv6 address has brackets. Raises ValueError."""
+    """Parse the `host:port` part of a URL, or raise `ValueError` if it is invalid.
+
+    The port is optional. An IPv6 address must be enclosed in brackets.
+    """
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         host, port = text, str(default_port)

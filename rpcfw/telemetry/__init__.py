@@ -45,7 +45,7 @@ _OPTIONAL = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import the classes that need another library when they are first used."""
+    """Lazily import the classes that have optional dependencies."""
     if name not in _OPTIONAL:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module, library, how = _OPTIONAL[name]

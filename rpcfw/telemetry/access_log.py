@@ -79,7 +79,7 @@ class AccessLog(Observer):
 
     @property
     def sampled(self) -> Observer | None:
-        """An observer that samples calls up front, so that the server can skip the unsampled ones.
+        """An observer that makes the sampling decision when a call starts, so the server can skip unsampled calls.
 
         This is `None` if every call must be observed: when `slow_s` is set, `sample_ratio` is 1, or a subclass
         overrides `begin()` or `end()`.
@@ -88,7 +88,10 @@ class AccessLog(Observer):
         return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
 
     def skips(self) -> bool:
-        """Return whether to skip the current incoming call unless it fails. Must run in the handler's context."""
+        """Return whether the current incoming call is left out of the sample, and so is only logged if it fails.
+
+        This method must be called in the handler's context.
+        """
         _access_log.set(self)
         return self._random() >= self._sample_ratio
 
@@ -102,7 +105,7 @@ class AccessLog(Observer):
         return context.log_id
 
     def begin(self, seen: ObservedCall) -> Any:
-        """Assign an ID to a call that is starting, and return it."""
+        """Assign an ID to a call that is starting, and return the ID."""
         if seen.side is Side.SERVER:
             _access_log.set(self)
         return self.call_id(seen.call)
@@ -188,11 +191,11 @@ class _Sampled(Observer):
         self.sides = log.sides
 
     def skip(self, call: Call) -> Call | None:
-        """Return the call if it should be observed only on failure, otherwise `None`."""
+        """Return the call if it is not sampled and should only be logged on failure. Otherwise, return `None`."""
         return call if self._log.skips() else None
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return whether the compiled core may skip this call unless it fails."""
+        """Return whether the call is not sampled, in which case the compiled core only reports it on failure."""
         return self._log.skips()
 
     def begin(self, seen: ObservedCall) -> Any:
@@ -221,7 +224,7 @@ class JsonFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Format one record."""
+        """Format a log record as one line of JSON."""
         try:
             message = record.getMessage()
         except Exception:  # an argument cannot be printed, or does not match its placeholder

@@ -1,4 +1,4 @@
-"""Counts calls by method and outcome, at the cost of a few additions per call.
+"""Counts calls by method and outcome. Recording a call only increments a few counters.
 
 `Measurement` objects are only created when the metrics are read. Names, units and labels follow the OpenTelemetry RPC
 conventions. Additional metrics have the prefix `rpcfw`.
@@ -61,7 +61,7 @@ class MethodCounts(CallCounter):
         self._moving = threading.Lock()
 
     def end_stream(self, seen: ObservedCall) -> None:
-        """Add the final counts of a streaming call."""
+        """Add the counts of a finished streaming call to the method's totals."""
         assert self.streaming is not None
         with self._moving:  # readers in other threads must never see a counter decrease
             self._add(seen)
@@ -120,7 +120,7 @@ class MethodCounts(CallCounter):
 
 
 class CallMetrics(Observer):
-    """An observer that counts the calls of one server, or of all clients of the same server.
+    """An observer that counts either a server's incoming calls or the calls that clients make to one server.
 
     Args:
         side: Whether to observe a server or clients.

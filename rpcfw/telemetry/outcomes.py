@@ -35,7 +35,10 @@ def declared_name(method: MethodSpec | None, error: BaseException | None) -> str
 
 
 def error_type(code: Code, side: Side, declared: str = "") -> str:
-    """Return the value of `error.type`, or an empty string if the outcome is not an error on this side."""
+    """Return the value of the `error.type` attribute, or an empty string if the outcome is not an error.
+
+    Clients and servers differ in which status codes count as errors.
+    """
     if side is Side.SERVER and (declared or code not in FAULTS):
         return ""
     return declared or code.name

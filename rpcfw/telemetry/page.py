@@ -84,7 +84,7 @@ class MetricsPage:
 
 
 def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
-    """Return the metric with only the samples that match `names`, or `None` if none match."""
+    """Filter a metric's samples by `names`. Return `None` if no sample matches."""
     samples = [sample for sample in metric.samples if metric.name in names or sample.name in names]
     if not samples:
         return None
@@ -94,7 +94,7 @@ def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
 
 
 class _Found(Collector):
-    """A collector for metrics that have already been collected."""
+    """Wraps a fixed list of metrics in the collector interface of `prometheus_client`."""
 
     def __init__(self, metrics: Sequence[Metric]) -> None:
         self._metrics = metrics

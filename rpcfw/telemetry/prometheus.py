@@ -1,4 +1,4 @@
-"""Exports the metrics to Prometheus, through prometheus_client, with the usual mapping of OpenTelemetry's names."""
+"""Exports metrics through `prometheus_client`, converting OpenTelemetry names to Prometheus conventions."""
 
 # An optional extra may be missing:
 # pyright: reportMissingImports=false
@@ -73,7 +73,7 @@ def _store_of(registry: CollectorRegistry) -> MetricStore:
 
 
 def _add_process_metrics(registry: CollectorRegistry) -> None:
-    """Register prometheus_client's default collectors, except those whose metrics the registry has already."""
+    """Register prometheus_client's default collectors, unless the registry already has their metrics."""
     names: set[str] = set()
     with contextlib.suppress(
         Exception
@@ -85,7 +85,7 @@ def _add_process_metrics(registry: CollectorRegistry) -> None:
 
 
 class _Exported(Collector):
-    """Makes the metrics of a store available to prometheus_client."""
+    """A `prometheus_client` collector that exposes the metrics in a `MetricStore`."""
 
     def __init__(self, store: MetricStore) -> None:
         self._store = store
@@ -101,7 +101,10 @@ class _Exported(Collector):
 
 
 def family_of(measurement: Measurement) -> Metric:
-    """Convert a metric: ``rpc.server.call.duration`` becomes ``rpc_server_call_duration_seconds``."""
+    """Convert a `Measurement` to a Prometheus metric family.
+
+    For example, `rpc.server.call.duration` becomes `rpc_server_call_duration_seconds`.
+    """
     name, unit = name_of(measurement.name), _UNITS[measurement.unit]
     labels = [name_of(label) for label in measurement.labels]
     make: Any = _FAMILIES[measurement.kind]
@@ -129,6 +132,9 @@ def name_of(name: str) -> str:
 
 
 def _buckets(value: Distribution) -> list[tuple[str, float]]:
-    """Return cumulative counts by upper bound. The buckets are copied first, since other threads may update them."""
+    """Return the cumulative count of each histogram bucket, with its upper bound.
+
+    The buckets are copied first, since other threads may update them.
+    """
     bounds = [*(str(float(bound)) for bound in value.bounds), "+Inf"]
     return list(zip(bounds, itertools.accumulate(list(value.buckets)), strict=True))

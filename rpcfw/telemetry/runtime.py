@@ -22,7 +22,7 @@ PAUSES_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.
 
 
 class LoopLag:
-    """Measures how late the timers of a loop fire, until this object is garbage collected."""
+    """Measures event loop lag with a periodic timer. Measuring stops when this object is garbage collected."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, lags: Distribution) -> None:
         self.loop = loop
@@ -48,7 +48,7 @@ def _on_timer(lag: weakref.ref[LoopLag]) -> None:
 
 
 class PauseMeter:
-    """Measures the pauses of the garbage collector, from `start` until this object is garbage collected."""
+    """Measures garbage collection pauses. Measuring begins with `start()` and ends when this object is freed."""
 
     def __init__(self) -> None:
         self.pauses = [Distribution(PAUSES_S) for _ in gc.get_threshold()]

@@ -20,7 +20,7 @@ MAX_TARGETS = 1000
 
 
 class MetricStore:
-    """Collects the metrics of calls, of servers and clients, and of the process."""
+    """Collects call metrics, server and client metrics, and process metrics."""
 
     def __init__(self) -> None:
         self.runtime = Runtime()
@@ -43,7 +43,10 @@ class MetricStore:
             counter.buckets_s = bounds
 
     def attach(self, owner: Server | Client) -> Observer:
-        """Return the observer for a server or client. Attaching the same one twice does not count its calls twice."""
+        """Return the observer for a server or client.
+
+        Calls are counted only once, even if the same server or client is attached twice.
+        """
         if owner in self._known:
             return _Idle()
         self._known.add(owner)

@@ -12,7 +12,10 @@ Attributes = Mapping[str, str | int]
 
 
 def target_of(client: Client) -> Attributes | None:
-    """Return the address attributes of a client's server, or `None` if it uses a registry or several servers."""
+    """Return the address attributes of the server that a client connects to.
+
+    Returns `None` if the client uses a registry or several servers.
+    """
     nodes = client.nodes
     if len(nodes) != 1 or isinstance(nodes[0], Node):
         return None
@@ -28,7 +31,10 @@ def service_of(path: str) -> Attributes:
 
 @functools.lru_cache(maxsize=1000)
 def peer_of(peer: str) -> Attributes:
-    """Return the attributes of a peer, such as `tcp://10.0.0.1:7000` on a client or `10.0.0.1:5000` on a server."""
+    """Convert a peer address to OpenTelemetry attributes.
+
+    The address looks like `tcp://10.0.0.1:7000` on a client and `10.0.0.1:5000` on a server.
+    """
     scheme, found, rest = peer.partition("://")
     place = (rest if found else peer).partition(" ")[0]  # drop the certificate subject
     host, colon, port = place.rpartition(":")

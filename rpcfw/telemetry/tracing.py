@@ -137,7 +137,10 @@ class Tracing(Observer):
             span.record_exception(error)
 
     def _extract(self, seen: ObservedCall) -> Context:
-        """Return the caller's context. The current one may belong to the code that started the server."""
+        """Extract the caller's trace context from the metadata.
+
+        The current context is not used, because it may belong to the code that started the server.
+        """
         try:
             carrier = {name: value for name, value in seen.call.metadata.items() if isinstance(value, str)}
         except RpcError:  # malformed metadata
@@ -145,7 +148,7 @@ class Tracing(Observer):
         return (self._propagator or propagate.get_global_textmap()).extract(carrier, Context())
 
     def _inject(self, seen: ObservedCall) -> None:
-        """Write the current context into the metadata of an attempt."""
+        """Inject the current trace context into the metadata of an outgoing call attempt."""
         carrier: Any = {}
         (self._propagator or propagate.get_global_textmap()).inject(carrier, get_current())
         if not carrier:
@@ -159,7 +162,7 @@ class Tracing(Observer):
     def _start(
         self, seen: ObservedCall, name: str, context: Context, kind: SpanKind, about: Attributes
     ) -> Span:
-        """Start a span and make it the current one."""
+        """Start a span and set it as the current span."""
         span: Span
         if self._drops_trace(context):
             span = NonRecordingSpan(self._new_unsampled_trace())
@@ -179,7 +182,10 @@ class Tracing(Observer):
         )
 
     def _new_unsampled_trace(self) -> SpanContext:
-        """Return new IDs, from the SDK's generator if there is one: some back ends require their own format."""
+        """Generate the IDs for a new trace that is not sampled.
+
+        The SDK's ID generator is used if available, because some tracing backends require a specific ID format.
+        """
         ids = getattr(self._provider or trace.get_tracer_provider(), "id_generator", None)
         if ids is None:
             return SpanContext(self._rng.randrange(1, 1 << 128), self._rng.randrange(1, 1 << 64), False)

@@ -136,8 +136,8 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         ("s.toml", '[services]\n"a" = [\n', "line 3: "),
         ("s.toml", '[services]\n\n"a" = [x]\n', "line 3: Invalid value"),
         ("s.json", '{"services": {\n "a": [}}', "line 2: Expecting value"),
-        ("s.toml", "", "line 1: lacks the table 'services'"),
-        ("s.json", "[]", "line 1: lacks the table 'services'"),
+        ("s.toml", "", "line 1: the 'services' table is missing"),
+        ("s.json", "[]", "line 1: the 'services' table is missing"),
         ("s.toml", "[services]\n[service]\n", "line 2: 'service' is not a valid key"),
         (
             "s.toml",
@@ -168,9 +168,13 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
             'line 2: Invalid statement; quote the name: "*" = ["tcp://x:1"]',
         ),
         ("s.json", '{"services": {\n"a": [],\n"a": []}}', "line 3: 'a' appears twice; keep one of them"),
-        ("s.toml", '[services]\n"a" = []\n"a " = []\n', "a: it is listed twice; keep one of them"),
+        ("s.toml", '[services]\n"a" = []\n"a " = []\n', "a: this service is listed twice"),
         ("s.toml", "[Services]\n", "line 1: 'Services' is not a valid key; expected 'services'"),
-        ("s.toml", "format = 2\n[services]\n", "line 1: written by a newer rpcfw: its format is 2"),
+        (
+            "s.toml",
+            "format = 2\n[services]\n",
+            "line 1: the file was written by a newer rpcfw: its format is 2",
+        ),
         ("s.toml", "#" * (MAX_FILE_BYTES + 1), f"is larger than {MAX_FILE_BYTES:,} bytes"),
     ],
 )

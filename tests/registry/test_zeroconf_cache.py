@@ -188,7 +188,7 @@ def strings(**facts: str) -> bytes:
         (strings() + b"\x0fservice=another", "has 'service' twice"),
         (strings() + b"\xffservice", "is truncated"),
         (strings() + b"\x03\xff=x", "utf-8"),
-        (strings(**{f"l_x{n}": "1" for n in range(33)}), "33 labels, more than 32"),
+        (strings(**{f"l_x{n}": "1" for n in range(33)}), "33 labels, but the limit is 32"),
         (strings() + b"\xff" * 1300, "exceeds the limit of 1,300"),
     ],
 )

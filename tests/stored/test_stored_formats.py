@@ -136,7 +136,9 @@ def test_what_a_server_announces_on_the_network_has_not_changed() -> None:
     txt = (FORMAT_0 / "registration.txt").read_bytes()
     assert txt_of(SERVER, "lab") == txt
     assert registration_of(txt, ipaddress.ip_address("10.0.0.1"), 7000, "lab") == SERVER
-    with pytest.raises(ValueError, match="txtvers is '2' instead of '1': written by a newer rpcfw"):
+    with pytest.raises(
+        ValueError, match="txtvers is '2' instead of '1': the record was written by a newer rpcfw"
+    ):
         registration_of(
             txt.replace(b"txtvers=1", b"txtvers=2"), ipaddress.ip_address("10.0.0.1"), 7000, "lab"
         )

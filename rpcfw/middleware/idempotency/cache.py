@@ -34,10 +34,10 @@ _DRIFT = 0.05
 class IdempotencyCache:
     """Server middleware that runs a call at most once per idempotency key.
 
-    The result or error is stored and returned for any retry with the same key. Reply metadata is not stored. A retry
-    that arrives while the first attempt is running waits for it. If the connection is lost, the handler keeps running
-    until the call's deadline so that the client can retry. It is cancelled once no caller is waiting. Streaming calls
-    and calls without a key are not affected.
+    The result or error is stored and returned for any retry with the same key. Reply metadata is not stored. If a retry
+    arrives while the first attempt is still running, the retry waits for its outcome. If the connection is lost, the
+    handler keeps running until the call's deadline so that the client can retry. The handler is cancelled once no
+    caller is waiting. Streaming calls and calls without a key are not affected.
 
     Keys are scoped to the method and, with authentication, to the user. Reusing a key with different arguments fails
     with `INVALID_ARGUMENT`. Arguments must therefore decode deterministically, so avoid random default values.
@@ -200,7 +200,7 @@ class _Run:
             self._waiting -= 1
 
     async def _outlive_connection(self, call: Call) -> None:
-        """If the connection was lost, let the handler run until the deadline or a second cancellation."""
+        """Keep the handler running after a lost connection, until the deadline or until the call is cancelled again."""
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if not (call.server_context is not None and call.server_context.orphaned) or (
             task is not None and task.cancelling() > 1

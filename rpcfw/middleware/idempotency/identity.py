@@ -53,7 +53,10 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:
 
 
 def digest_of(arguments: tuple[Any, ...]) -> bytes:
-    """Return a hash of the arguments, or empty bytes if they cannot be encoded (never the case for remote calls)."""
+    """Return a hash of the call's arguments, or empty bytes if they cannot be encoded.
+
+    The arguments of a remote call can always be encoded.
+    """
     try:
         encoded = _encode_sorted(arguments)
     except Exception:  # only mappings with string keys can be sorted; others keep their original order

@@ -28,15 +28,16 @@ class IdempotencyKeys:
     """Client middleware that adds a unique idempotency key to each unary call of a non-idempotent method.
 
     Use it with servers that have the `IdempotencyCache` middleware. Other servers ignore the keys, and `Retry` detects
-    this. Place it before `Retry`, so that all attempts of a call share one key. The opposite order raises `ValueError`.
+    this. Place this middleware before `Retry`, so that all attempts of a call share one key. The opposite order raises
+    `ValueError`.
 
     To choose the key yourself, use `with_options(stub, metadata={":key": "order-7"})`. The call then runs only once,
     even if another process sends it again, for as long as the server keeps the outcome. A call with a string key is
     rejected before it is sent if the server has no `IdempotencyCache`.
 
     Args:
-        rng: The random number generator for the 128-bit keys. It must not produce the same sequence as that of another
-            client. It is replaced after a fork.
+        rng: The random number generator for the 128-bit keys. Each client must use a different random sequence. The
+            generator is replaced after a fork.
 
     Example:
         ```python

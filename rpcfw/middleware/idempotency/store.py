@@ -26,7 +26,7 @@ class IdempotencyStore(Protocol):
 
     @property
     def memory(self) -> str:
-        """The ID of the stored data.
+        """An ID that identifies this store and its current contents.
 
         Servers that share a store must return the same ID. The ID must change whenever the data is lost, for example
         when an in-memory store is restarted.
@@ -88,7 +88,9 @@ class MemoryIdempotencyStore:
         if not keep_s >= MARGIN_S:
             raise ValueError(f"keep_s={keep_s!r} must be at least {MARGIN_S:g} to allow for delayed messages")
         if max_entries < 2 or max_bytes < 2 * _ENTRY_BYTES:
-            raise ValueError(f"{max_entries=} must be at least 2, {max_bytes=} at least {2 * _ENTRY_BYTES}")
+            raise ValueError(
+                f"{max_entries=} must be at least 2, and {max_bytes=} must be at least {2 * _ENTRY_BYTES}"
+            )
         self.memory = f"{(rng or new_rng()).getrandbits(64):016x}"
         self._keep_s = keep_s
         self._running: dict[
@@ -156,7 +158,7 @@ class _Entry(NamedTuple):
 
 
 class _Outcomes:
-    """Outcomes by key, oldest first, with limits on their number and size."""
+    """A mapping from idempotency keys to outcomes, in insertion order and limited in count and total size."""
 
     __slots__ = ("bytes", "entries", "max_bytes", "max_entries")
 

@@ -1,7 +1,8 @@
 """Service discovery through DNS address records or SRV records.
 
 As in gRPC, a name is resolved again when its TTL expires, or earlier if a client loses a server. If a lookup fails, the
-previous result is kept. This module schedules lookups, `lookup` performs them, and `endpoints` converts the records.
+previous result is kept. This module schedules lookups. The `lookup` module sends the queries, and the `endpoints`
+module converts the records to endpoints.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class DnsRegistry:
     ) -> None:
         if port is None and not name.startswith("_"):
             raise ValueError(
-                f"{name!r} lacks a port: write {name}:7000, or the name of an SRV record, _orders._tcp.{name}"
+                f"{name!r} lacks a port: write {name}:7000, or the name of an SRV record such as _orders._tcp.{name}"
             )
         if port is not None and not 0 < port < 1 << 16:
             raise ValueError(f"port {port} must be from 1 to 65535")
@@ -132,7 +133,7 @@ class DnsRegistry:
     def resolve_now(self, service: str) -> None:
         """Look up a watched service before its TTL expires. Clients call this while they cannot reach a server.
 
-        The lookup starts at least a second after the previous one. While the answer stays the same, that delay grows
+        The lookup starts at least a second after the previous one. While the answer stays the same, this delay grows
         to `DnsOptions.min_ttl_s`.
         """
         followed = self._followed.get(self._name_for(service))
@@ -238,7 +239,7 @@ class DnsRegistry:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Followed:
-    """A name that is looked up periodically."""
+    """The state of a DNS name that is looked up periodically."""
 
     finder: Finder
     task: asyncio.Task[Any] | None = None
@@ -268,5 +269,6 @@ def _check_address(host: str) -> None:
         ipaddress.ip_address(host)
     except ValueError:
         raise ValueError(
-            f"the name server {host!r} must be an IP address, or left out for the system's: dns:///shop.example:7000"
+            f"the name server {host!r} must be an IP address; to use the system's name servers, "
+            "omit the host, as in dns:///shop.example:7000"
         ) from None

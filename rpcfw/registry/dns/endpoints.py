@@ -36,7 +36,7 @@ class DnsOptions:
         family: The address family: `4`, `6`, `any` or `auto`. `auto` uses IPv6 only if there is no IPv4 address, so
             that a dual-stack server is not counted twice.
         min_ttl_s: The minimum time between regular lookups, regardless of the TTL. Must be positive. The first few
-            lookups after a failure or a lost server happen sooner.
+            lookups after a failure or a lost connection to a server happen sooner.
         max_ttl_s: The maximum time between lookups.
 
     Raises:
@@ -181,7 +181,7 @@ def _missing(name: str) -> str:
 
 
 def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
-    """Return at most `MAX_TARGETS` records, lowest priority number first."""
+    """Return at most `MAX_TARGETS` SRV records, preferring those with the lowest priority number."""
     if len(targets) > MAX_TARGETS:
         log.warning(
             "%s has %d SRV records, more than %d: the others are ignored", name, len(targets), MAX_TARGETS
@@ -192,7 +192,8 @@ def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
 def _shares(weights: Sequence[int]) -> list[int]:
     """Convert SRV weights to endpoint weights.
 
-    An endpoint with weight 0 receives no calls. In SRV, weight 0 means a small share, or equal shares if all are 0.
+    An endpoint with weight 0 receives no calls. In an SRV record, however, weight 0 means a small share of the calls,
+    or an equal share if all weights are 0.
     """
     if not any(weights):
         return [100] * len(weights)

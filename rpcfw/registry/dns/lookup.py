@@ -34,7 +34,7 @@ class DnsAnswer:
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
 class SrvRecord:
-    """An SRV record. Clients use the reachable servers with the lowest priority number, in proportion to weight."""
+    """An SRV record. Clients choose by weight among the reachable servers with the lowest priority number."""
 
     priority: int
     weight: int
@@ -43,7 +43,7 @@ class SrvRecord:
 
 
 class Lookup(Protocol):
-    """Looks up names in DNS."""
+    """The protocol for DNS resolvers."""
 
     async def addresses(self, host: str, kind: str) -> DnsAnswer:
         """Return a host's `A` or `AAAA` records, depending on `kind`, or raise `LookupFailed`."""

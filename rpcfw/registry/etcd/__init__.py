@@ -1,8 +1,8 @@
 """A registry backed by etcd, accessed through its JSON gateway.
 
-The `lease` module registers servers, and `watch` follows services. Keys have the form `prefix/service/address`, and
-values are JSON-encoded `Registration` objects, so you can inspect them with `etcdctl get --prefix`. Requires
-`rpcfw[etcd]`, which is imported when the first registry is created.
+The `lease` module registers servers, and the `watch` module tracks changes. Keys have the form
+`prefix/service/address`, and values are JSON-encoded `Registration` objects, so you can inspect them with `etcdctl get
+--prefix`. Requires the `rpcfw[etcd]` extra, whose dependencies are imported when the first registry is created.
 """
 
 from __future__ import annotations
@@ -72,7 +72,9 @@ class EtcdRegistry:
         login: tuple[str, str] | None = None,
     ) -> None:
         if not urls:
-            raise ValueError("an etcd registry needs the URL of a member: http://127.0.0.1:2379")
+            raise ValueError(
+                "an etcd registry needs the URL of at least one member, such as http://127.0.0.1:2379"
+            )
         for url in urls:
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f"{url!r} is not the URL of an etcd member: write http://127.0.0.1:2379")
@@ -141,7 +143,7 @@ class EtcdRegistry:
         except StoreUnavailable as error:
             raise RpcError(Code.UNAVAILABLE, str(error)) from error
         except TimeoutError:
-            raise RpcError(Code.UNAVAILABLE, f"etcd does not answer within {self._timeout_s:g} s") from None
+            raise RpcError(Code.UNAVAILABLE, f"etcd did not respond within {self._timeout_s:g} s") from None
         return frozenset(service_of(self._prefix, entry.key) for entry in ranged.kvs) - {""}
 
     async def close(self) -> None:
@@ -192,7 +194,7 @@ def _gateway(
         from rpcfw.registry.etcd.gateway import Gateway
         from rpcfw.registry.etcd.login import EtcdLogin
     except ModuleNotFoundError as error:
-        raise ImportError(f"a registry in etcd needs {error.name}: pip install 'rpcfw[etcd]'") from error
+        raise ImportError(f"the etcd registry needs {error.name}: pip install 'rpcfw[etcd]'") from error
     # Leave time to try at least two members within the overall timeout.
     timeout_s /= min(2, len(urls))
     return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
@@ -208,7 +210,10 @@ def _member(url: str, member: str) -> str:
 
 
 def _login(url: str, user: str) -> tuple[str, str] | None:
-    """Return the credentials from the URL or etcdctl's environment variables. Raise `ValueError` if incomplete."""
+    """Return the credentials from the URL or etcdctl's environment variables.
+
+    Raises `ValueError` if the password is missing.
+    """
     if user:
         name, colon, password = (unquote(part) for part in user.partition(":"))
     else:

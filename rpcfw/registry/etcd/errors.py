@@ -68,7 +68,7 @@ def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
 
 
 def fix(reason: str) -> str:
-    """Return a hint for an etcd error message, or an empty string if it needs none."""
+    """Return a suggested fix for an etcd error message, or an empty string if there is no suggestion."""
     return next((what for said, what in _FIXES.items() if said in reason), "")
 
 
@@ -88,7 +88,7 @@ async def translated(url: str) -> AsyncIterator[None]:
 
 
 def _describe(error: Exception) -> str:
-    """Describe the cause and the fix. aiohttp's message is avoided because it repeats the address."""
+    """Describe a connection error and how to fix it. aiohttp's own message is not used, as it repeats the address."""
     cause = system_error(error)
     lost = cause is not None and cause.errno in (errno.ECONNRESET, errno.EPIPE)
     if isinstance(error, aiohttp.ClientConnectorError) and (lost or cause is None):

@@ -1,8 +1,8 @@
 """A client for etcd's JSON gateway, with failover between members.
 
-Response sizes are limited, and every failure raises `StoreUnavailable` with the member and the cause (see `errors`).
-The `lease` and `watch` modules interpret the responses. Requires aiohttp. The gateway encodes numbers as strings and
-keys as base64; see "gRPC gateway" in the etcd 3.4 documentation.
+Response sizes are limited, and every failure raises `StoreUnavailable` with a message that names the etcd member and
+the cause (see `errors`). The `lease` and `watch` modules interpret the responses. Requires aiohttp. The gateway encodes
+numbers as strings and keys as base64; see "gRPC gateway" in the etcd 3.4 documentation.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ResponseHeader(msgspec.Struct, frozen=True):
 
 
 class KeyValue(msgspec.Struct, frozen=True):
-    """A key and its value. msgspec decodes their base64."""
+    """A key and its value, both of which msgspec decodes from base64."""
 
     key: bytes = b""
     value: bytes = b""
@@ -47,21 +47,21 @@ class KeyValue(msgspec.Struct, frozen=True):
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """A change to a key. The type is `DELETE` or `PUT`, which etcd omits as the default."""
+    """A change to a key, of type `PUT` or `DELETE`. etcd omits the type for `PUT`, because it is the default."""
 
     kv: KeyValue
     type: str = "PUT"
 
 
 class LeaseGrantResponse(msgspec.Struct, frozen=True):
-    """A lease: its ID, and its time to live in seconds, which is 0 when the lease does not exist."""
+    """The ID of a lease and its time to live in seconds. The time to live is 0 if the lease does not exist."""
 
     ID: int = 0
     TTL: int = 0
 
 
 class KeepAliveResponse(msgspec.Struct, frozen=True):
-    """The response to a keepalive, which is a stream of one message."""
+    """The response to a keepalive request. etcd sends it as a stream that contains a single message."""
 
     result: LeaseGrantResponse
 
@@ -101,7 +101,7 @@ class _StreamMessage(msgspec.Struct, frozen=True):
 
 
 def base64_of(data: bytes | str) -> str:
-    """Encode a key or value for a request."""
+    """Encode a key or value as base64 for use in a request."""
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
 
 
@@ -193,7 +193,7 @@ class Gateway:
 
     @contextlib.asynccontextmanager
     async def watch(self, create: dict[str, Any]) -> AsyncIterator[Stream]:
-        """Open a watch at the current member. An error inside the block switches to the next member."""
+        """Open a watch on the current etcd member, and fail over to the next member if the block raises an error."""
         url = self._urls[self._current]
         endless = aiohttp.ClientTimeout(total=None, sock_connect=self._timeout_s)
         request = {"create_request": create}
@@ -220,7 +220,7 @@ class Gateway:
             raise
 
     def leave(self, url: str = "") -> None:
-        """Switch to the next member. If `url` is given, switch only if it is still the current member."""
+        """Switch to the next etcd member. If `url` is given, switch only if that URL is still in use."""
         if not url or self._urls[self._current] == url:
             self._current = (self._current + 1) % len(self._urls)
 
@@ -243,7 +243,7 @@ class Gateway:
 
 
 class Stream:
-    """The messages of one watch."""
+    """The stream of messages that etcd sends for one watch."""
 
     def __init__(self, url: str, content: aiohttp.StreamReader) -> None:
         self._url = url

@@ -1,7 +1,7 @@
 """The `LeaseStore` for etcd. All registrations of a process share one lease, which is renewed in one request.
 
-etcd deletes the keys when the lease expires. Registering an existing key moves it to the new process's lease, so this
-module only deletes keys that are attached to its own lease.
+etcd deletes the keys when the lease expires. If another process registers an existing key, the key moves to that
+process's lease. This module therefore only deletes keys that are still attached to the current process's lease.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class EtcdLeaseStore:
         await self._gateway.ask("kv/put", body, TxnResponse)
 
     async def remove(self, registration: Registration) -> None:
-        """Delete the key if it is under our lease."""
+        """Delete a registration's key if it is still attached to this process's lease."""
         if not self._id:
             return
         key = base64_of(key_of(self._prefix, registration))
@@ -60,7 +60,7 @@ class EtcdLeaseStore:
         await self._gateway.ask("kv/txn", body, TxnResponse)
 
     async def renew(self, registrations: Collection[Registration]) -> list[str]:
-        """Renew the lease, then check that the keys exist: one may have been deleted, or etcd may have lost data."""
+        """Renew the lease, then check for keys that were deleted or that etcd has lost."""
         if not self._id:
             return [registration.key for registration in registrations]
         kept = await self._gateway.ask("lease/keepalive", {"ID": str(self._id)}, KeepAliveResponse)

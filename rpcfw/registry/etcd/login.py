@@ -31,9 +31,12 @@ class EtcdLogin:
         self._turn = asyncio.Lock()
 
     async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
-        """Return the token, calling `ask` to authenticate if necessary. It is empty if authentication is disabled.
+        """Return the token, calling `ask` to authenticate if necessary.
 
-        Concurrent requests share one authentication, which costs etcd about 0.1 seconds of CPU time.
+        The token is empty if authentication is disabled.
+
+        Concurrent callers share one authentication request, because each request costs etcd about 0.1 seconds of CPU
+        time.
         """
         async with self._turn:
             if self._token is None:
@@ -46,6 +49,9 @@ class EtcdLogin:
             return self._token
 
     def forget(self, token: str) -> None:
-        """Discard a rejected token so that the next request authenticates again, unless it was already replaced."""
+        """Discard a rejected token so that the next request authenticates again.
+
+        Does nothing if the token has already been replaced.
+        """
         if self._token == token:
             self._token = None

@@ -44,7 +44,7 @@ _GAP_S = 0.05
 
 @dataclasses.dataclass(slots=True)
 class _Lost:
-    """A registration from before etcd lost its data."""
+    """A registration that is kept for a grace period after etcd has lost its data."""
 
     registration: Registration
     until: float
@@ -152,7 +152,7 @@ class EtcdFollower:
         return self._head.revision if self._head is not None else 0
 
     def _is_other_history(self, head: ResponseHeader) -> bool:
-        """Return whether earlier revisions are invalid, because this is a different cluster or it has lost its data."""
+        """Return whether known revisions are invalid because the etcd cluster was replaced or has lost its data."""
         known = self._head
         return known is not None and (
             head.cluster_id != known.cluster_id

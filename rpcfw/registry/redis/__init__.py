@@ -1,8 +1,8 @@
 """A registry backed by Redis.
 
-The `store` module registers servers, `watch` follows services, and `scripts` defines the key layout. Changes are
-announced on a pub/sub channel. Requires `rpcfw[redis]`, which is imported when the first registry is created. Redis
-Cluster is not supported, because the scripts use keys from several hash slots.
+The `store` module registers servers, `watch` tracks changes, and `scripts` defines the key layout. Changes are
+announced on a pub/sub channel. Requires the `rpcfw[redis]` extra, whose dependencies are imported when the first
+registry is created. Redis Cluster is not supported, because the scripts use keys from several hash slots.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class RedisRegistry:
         if database and not (database.isascii() and database.isdigit()):
             raise ValueError(f"{shown!r}: the path must be a database number, as in redis://127.0.0.1:6379/0")
         if scheme == "redis" and (tls := [name for name in _TLS if name in options]):
-            raise ValueError(f"{shown!r}: {tls[0]} requires TLS: write rediss://")
+            raise ValueError(f"{shown!r}: {tls[0]} requires TLS: use the rediss:// scheme")
         if scheme == "rediss":
             # Check the files now: redis-py only reads them when it connects, and its errors do not name them.
             check_tls_files(url, options)
@@ -173,7 +173,10 @@ class RedisRegistry:
             self._sentinel_tasks = self._server.follow_sentinels(self._failed_over, new_rng())
 
     def _failed_over(self) -> None:
-        """Resubscribe and read from the new primary, and restore registrations that only reached the old one."""
+        """Handle a failover by resubscribing to the new primary and reading from it.
+
+        Registrations that were only written to the old primary are restored.
+        """
         if self._hub.closed:
             return
         if self._listening is not None:
@@ -223,7 +226,7 @@ class RedisRegistry:
         task.add_done_callback(self._ending.discard)
 
     async def _listen(self, rng: random.Random) -> None:
-        """Wake the follower of each changed service.
+        """Listen for change notifications and wake the `RedisFollower` of each changed service.
 
         If the subscription fails, followers still see changes by polling.
         """
@@ -261,5 +264,5 @@ def _server(url: str, prefix: str, timeout_s: float) -> RedisServer:
     try:
         from rpcfw.registry.redis.store import RedisServer
     except ModuleNotFoundError as error:
-        raise ImportError(f"a registry in redis needs {error.name}: pip install 'rpcfw[redis]'") from error
+        raise ImportError(f"the Redis registry needs {error.name}: pip install 'rpcfw[redis]'") from error
     return RedisServer(url, prefix=prefix, timeout_s=timeout_s)

@@ -29,7 +29,7 @@ _OF_SENTINELS = frozenset({"sentinel", "sentinel_user", "sentinel_password"})
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Clients:
-    """The clients for the primary and for each Sentinel."""
+    """The redis-py clients for the Redis primary and for each Sentinel."""
 
     name: str
     """The server's address, for messages."""

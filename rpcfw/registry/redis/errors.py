@@ -37,7 +37,10 @@ def is_read_only(error: Exception) -> bool:
 
 
 def unavailable(name: str, prefix: str, error: RedisError | OSError) -> StoreUnavailable:
-    """Create the exception for an error from the server `name`. The key prefix is used in permission hints."""
+    """Convert an error from the Redis server `name` to `StoreUnavailable`.
+
+    The key prefix is used to suggest a fix for permission errors.
+    """
     if isinstance(error, NoPermissionError) or _IN_SCRIPT.search(str(error)):
         return forbidden(name, prefix, str(error))
     return StoreUnavailable(f"redis at {name}{_describe(error)}")

@@ -104,13 +104,13 @@ return redis.call('ZRANGEBYSCORE', KEYS[1], '(' .. whole(now), '+inf', 'LIMIT', 
 
 
 def keys_of(prefix: str, service: str) -> tuple[str, str, str, str]:
-    """Return the keys for a service's entries, its expiry times, the set of services, and the epoch."""
+    """Return the four Redis keys used for a service: `entries`, `expiries`, `services` and `epoch`."""
     entries, expiries = f"{prefix}:entries:{service}", f"{prefix}:expiries:{service}"
     return entries, expiries, services_of(prefix), f"{prefix}:epoch"
 
 
 def services_of(prefix: str) -> str:
-    """Return the key of the set of all services."""
+    """Return the Redis key of the sorted set that lists all services."""
     return f"{prefix}:services"
 
 

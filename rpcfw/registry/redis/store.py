@@ -1,7 +1,7 @@
 """The registry's connection to Redis: script execution, change subscriptions and the `LeaseStore`.
 
-Every failure raises `StoreUnavailable` with the server and the cause. Requires redis-py, whose own retries are disabled
-because the callers handle them.
+Every failure raises `StoreUnavailable` with a message that names the server and the cause. Requires redis-py, whose own
+retries are disabled because the callers retry failed requests.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class RedisServer:
                         raise
 
     async def _disconnect(self) -> None:
-        """Close the idle connections. New ones ask the Sentinels, or resolve the host name, again."""
+        """Close idle connections, so that new connections query the Sentinels or resolve the host name again."""
         await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
 
     def refusal(self, said: bytes) -> str:
@@ -104,7 +104,9 @@ class RedisServer:
     def follow_sentinels(
         self, failed_over: Callable[[], None], rng: random.Random
     ) -> list[asyncio.Task[None]]:
-        """Start one task per Sentinel that switches to a new primary and then calls `failed_over`.
+        """Start a task for each Sentinel to detect failovers.
+
+        On a failover, the task switches to the new primary and then calls `failed_over`.
 
         After a planned failover, the old primary keeps its connections and accepts writes for about ten seconds, so the
         change cannot be detected from errors.
@@ -168,14 +170,17 @@ class RedisServer:
 
 
 class Changes:
-    """The messages on one channel."""
+    """A subscription to a Redis pub/sub channel."""
 
     def __init__(self, pubsub: Any, name: str) -> None:
         self._pubsub = pubsub
         self._name = name
 
     async def next(self) -> str:
-        """Return the next message, or an empty string when the subscription begins. Raises `StoreUnavailable`."""
+        """Return the next message, or an empty string when the subscription begins.
+
+        Raises `StoreUnavailable` if the connection fails.
+        """
         asked = False
         while True:
             message = await self._pubsub.get_message(timeout=SILENCE_S)
@@ -215,17 +220,17 @@ class RedisLeaseStore:
         self._owner = f"{rng.getrandbits(_OWNER_BITS):016x}"
 
     async def put(self, registration: Registration) -> None:
-        """See `LeaseStore.put`."""
+        """Store a registration in Redis. See `LeaseStore.put`."""
         await self._put(registration, "put")
 
     async def renew(self, registrations: Collection[Registration]) -> tuple[str, ...]:
-        """See `LeaseStore.renew`. The script restores lost registrations itself, so none is ever reported."""
+        """Renew the leases. The Lua script restores lost registrations, so this method never reports any as lost."""
         for registration in registrations:
             await self._put(registration, "renew")
         return ()
 
     async def remove(self, registration: Registration) -> None:
-        """See `LeaseStore.remove`."""
+        """Remove a registration from Redis. See `LeaseStore.remove`."""
         keys = keys_of(self._prefix, registration.service)
         self._report_publishing(await self._server.run(REMOVE, keys, *self._named(registration)))
 
@@ -239,7 +244,10 @@ class RedisLeaseStore:
         self._report_publishing(await self._server.run(PUT, keys, *arguments))
 
     def _report_publishing(self, told: bytes | None) -> None:
-        """Report whether a script published its change. The script's result is `None` if nothing changed."""
+        """Report whether a Lua script was able to publish its change notification.
+
+        The script's result is `None` if nothing changed.
+        """
         if told is not None:
             self._report("" if told == _PUBLISHED else self._server.refusal(told))
 

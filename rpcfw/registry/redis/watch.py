@@ -61,11 +61,11 @@ class RedisFollower:
         self._fault = ""
 
     def wake(self) -> None:
-        """Trigger an immediate read."""
+        """Trigger an immediate read of the service's registrations."""
         self._woken.set()
 
     def failed_over(self) -> None:
-        """Read from the new primary immediately, and give servers one lease period to find it."""
+        """Handle a failover: read from the new primary now, and allow servers one lease period to reconnect."""
         self._back_at = None
         self.wake()
 
@@ -100,7 +100,7 @@ class RedisFollower:
                     await self._woken.wait()
 
     def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
-        """Publish the entries that were read, together with recently lost registrations."""
+        """Publish the entries read from Redis, plus any lost registrations that are still in their grace period."""
         if self._back_at is None:
             self._back_at = now
         if self._epoch and epoch != self._epoch:

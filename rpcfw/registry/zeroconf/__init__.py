@@ -56,7 +56,7 @@ class ZeroconfRegistry:
         interface: The local IP address of the interface to use, or `all`.
         group: A name that isolates servers and clients from those in other groups.
         ttl_s: How long a registration remains after its server dies, in whole seconds from 1 to 120. Servers announce
-            themselves three times per period. Heartbeats detect a dead server sooner.
+            themselves three times within this period. Heartbeats detect a dead server sooner.
         timeout_s: The timeout for `register()` and `services()`, in seconds.
 
     Attributes:
@@ -158,7 +158,7 @@ class ZeroconfRegistry:
     async def services(self) -> frozenset[str]:
         """Return the names of all services, or raise `RpcError` with `UNAVAILABLE`.
 
-        The first call waits for responses.
+        The first call waits for the servers on the network to respond.
         """
         self._cache.expire(asyncio.get_running_loop().time())
         self._start_queries()
@@ -194,7 +194,10 @@ class ZeroconfRegistry:
             self._announcer.listen()
 
     def _overrun(self) -> None:
-        """Suspend expiry after rate limiting has dropped packets, which may have come from healthy servers."""
+        """Pause the expiry of registrations after the rate limit has dropped packets.
+
+        The dropped packets may have been announcements from healthy servers.
+        """
         now = asyncio.get_running_loop().time()
         if now - self._overrun_at >= LONGEST_TTL_S:
             log.warning("multicast DNS on %s: too many packets, some are dropped", self._network.interface)
@@ -286,7 +289,7 @@ class ZeroconfRegistry:
         self._network.query_directly(self._cache.left_s(asyncio.get_running_loop().time()))
 
     async def _expire_until(self, until: float) -> None:
-        """Remove expired registrations until it is time to query again."""
+        """Remove registrations as they expire, until the next query is due."""
         loop = asyncio.get_running_loop()
         while (now := loop.time()) < until:
             expiry = self._cache.next_expiry()

@@ -60,11 +60,11 @@ class Announcer:
         """Whether packets were dropped since the last renewal. If so, a missing announcement is not an error."""
 
     def listen(self) -> None:
-        """Wake the tasks that are waiting for an announcement to be received."""
+        """Wake the tasks that are waiting to receive this process's own announcements."""
         self._updated.set()
 
     async def put(self, registration: Registration) -> None:
-        """See `LeaseStore.put`."""
+        """Announce a registration. See `LeaseStore.put`."""
         info = await self._info(registration)
         await self._network.open()
         self._infos[registration.key] = info
@@ -78,7 +78,7 @@ class Announcer:
             self._network.retract(info)
 
     async def renew(self, registrations: Collection[Registration]) -> list[str]:
-        """Announce the registrations again. Receiving the last announcement confirms that multicast works."""
+        """Announce the registrations again, and check that multicast works by waiting to receive the last of them."""
         self.overrun = False
         await self._network.open()
         infos = [
@@ -109,7 +109,10 @@ class Announcer:
         )
 
     async def _announce(self, info: ServiceInfo) -> None:
-        """Send an announcement until it is received. On failure, close the sockets and raise `StoreUnavailable`."""
+        """Resend an announcement until this process receives its own copy.
+
+        On failure, the sockets are closed and `StoreUnavailable` is raised.
+        """
         label = info.name.removesuffix(f".{TYPE}")
         before = self._last_announcement(label)
         for _ in range(_ATTEMPTS):
@@ -131,7 +134,7 @@ class Announcer:
 
 
 async def addresses_of(host: str) -> list[str]:
-    """Resolve a server's host. Raises `StoreUnavailable` when that fails."""
+    """Resolve a server's host name to IP addresses, or raise `StoreUnavailable`."""
     try:
         return [str(ipaddress.ip_address(host))]
     except ValueError:

@@ -39,7 +39,7 @@ class RegistrationCache:
 
     Args:
         group: The group to accept announcements from.
-        credible: A predicate for addresses that are valid for a server on this network.
+        credible: A function that returns whether an address is valid for a server on this network.
     """
 
     def __init__(self, group: str, credible: Callable[[Address], bool]) -> None:
@@ -75,7 +75,7 @@ class RegistrationCache:
         return None if entry is None else (entry.parts.txt or b"", entry.until)
 
     def left_s(self, now: float) -> dict[str, float]:
-        """Return the seconds until expiry for each known label."""
+        """Return the number of seconds until each registration expires, keyed by DNS label."""
         return {label: entry.until - now for label, entry in self._entries.items()}
 
     def __len__(self) -> int:
@@ -84,7 +84,7 @@ class RegistrationCache:
     # ------------------------------------------------------------------------------------ updates
 
     def update(self, announcements: Mapping[str, Announcement], now: float) -> set[str]:
-        """Apply a packet's announcements, keyed by label, and return the services that changed."""
+        """Apply a packet's announcements, keyed by DNS label, and return the services that changed."""
         changed: set[str] = set()
         for label, announcement in announcements.items():
             if announcement.goodbye:
@@ -169,7 +169,7 @@ class RegistrationCache:
     # ------------------------------------------------------------------------------------ expiry
 
     def freeze(self, until: float) -> None:
-        """Suspend expiry until the given time, because announcements may have been dropped."""
+        """Prevent registrations from expiring until the given time, because announcements may have been dropped."""
         self._frozen_until = max(self._frozen_until, until)
 
     def expire(self, now: float) -> set[str]:

@@ -123,7 +123,7 @@ class MulticastNetwork:
     # ------------------------------------------------------------------------------------ sending
 
     def announce(self, info: ServiceInfo) -> None:
-        """Announce a registration and start answering queries for it, replacing any with the same name."""
+        """Announce a registration and start answering queries for it, replacing any record with the same name."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_update(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
@@ -135,7 +135,7 @@ class MulticastNetwork:
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
 
     def query_directly(self, known: Mapping[str, float]) -> None:
-        """Send a one-shot query, which servers answer directly and at once; see `OneShotQuerier.query`."""
+        """Send a one-shot query, which servers answer immediately by unicast. See `OneShotQuerier.query`."""
         if self._zeroconf is not None:
             self._querier.query(known)
 
@@ -146,7 +146,7 @@ class MulticastNetwork:
         self.send(out)
 
     def send(self, out: DNSOutgoing) -> None:
-        """Send a message."""
+        """Send a multicast DNS message."""
         if self._zeroconf is not None:
             with contextlib.suppress(OSError):  # treat as packet loss
                 self._zeroconf.zeroconf.async_send(out)
@@ -194,7 +194,7 @@ def _nothing() -> None:
 
 
 class _PacketFilter(asyncio.DatagramProtocol):
-    """Filters the packets for the library's own protocol."""
+    """Filters incoming packets before they reach python-zeroconf's datagram protocol."""
 
     def __init__(self, network: MulticastNetwork, inner: Any) -> None:
         self._network = network

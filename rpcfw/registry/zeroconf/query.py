@@ -1,7 +1,7 @@
 """One-shot multicast DNS queries, which responders answer immediately by unicast.
 
-A responder multicasts its records at most once per second, which would delay a client that starts just after another. A
-query from a port other than 5353 gets an immediate response to that port. Responses are decoded in `network`.
+A responder multicasts its records at most once per second, which would delay a client that starts just after another
+client. A query from a port other than 5353 gets an immediate response to that port. Responses are decoded in `network`.
 
 See RFC 6762, sections 5.1 (one-shot queries), 6 (multicast rate limit), 6.7 (legacy unicast responses) and 7.1 (known
 answers).
@@ -67,7 +67,7 @@ class OneShotQuerier:
         self._recent: collections.deque[bytes] = collections.deque(maxlen=_REMEMBERED)
 
     async def open(self, senders: Iterable[socket.socket]) -> None:
-        """Open a socket for the interface of each of the given sockets. Raises OSError."""
+        """Open a query socket on each interface that the given sockets use. May raise `OSError`."""
         loop = asyncio.get_running_loop()
         try:
             for sender in senders:

@@ -76,7 +76,8 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     facts, labels = _facts(txt)
     if facts.get("txtvers") != "1":
         raise ValueError(
-            f"txtvers is {facts.get('txtvers')!r} instead of '1': written by a newer rpcfw, or another program"
+            f"txtvers is {facts.get('txtvers')!r} instead of '1': "
+            "the record was written by a newer rpcfw or by another program"
         )
     if facts.get("group", "") != group:
         return None
@@ -101,14 +102,14 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
 
 def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
     if len(txt) > MAX_TXT_BYTES:
-        raise ValueError(f"its TXT record of {len(txt):,} bytes exceeds the limit of {MAX_TXT_BYTES:,}")
+        raise ValueError(f"the TXT record of {len(txt):,} bytes exceeds the limit of {MAX_TXT_BYTES:,}")
     facts: dict[str, str] = {}
     labels: dict[str, str] = {}
     at = 0
     while at < len(txt):
         end = at + 1 + txt[at]
         if end > len(txt):
-            raise ValueError("its TXT record is truncated")
+            raise ValueError("the TXT record is truncated")
         name, equals, value = txt[at + 1 : end].decode().partition("=")
         at = end
         if not equals:
@@ -116,17 +117,17 @@ def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
         into = labels if name.startswith(_LABEL) else facts
         name = unquote(name.removeprefix(_LABEL)) if into is labels else name
         if name in into:
-            raise ValueError(f"its TXT has {name!r} twice")
+            raise ValueError(f"the TXT record has {name!r} twice")
         if into is labels or name in _ONCE:
             into[name] = value
     if len(labels) > MAX_LABELS:
-        raise ValueError(f"it has {len(labels)} labels, more than {MAX_LABELS}")
+        raise ValueError(f"the TXT record has {len(labels)} labels, but the limit is {MAX_LABELS}")
     return facts, labels
 
 
 @dataclasses.dataclass(slots=True)
 class Parts:
-    """The records of one registration that have arrived so far: TXT, port, addresses."""
+    """The parts of a registration that have been received so far: its TXT record, port and addresses."""
 
     txt: bytes | None = None
     port: int = 0
@@ -140,7 +141,7 @@ class Parts:
 
 @dataclasses.dataclass(slots=True)
 class Announcement:
-    """The content of one packet about one registration."""
+    """The DNS records for a single registration, as received in one packet."""
 
     parts: Parts = dataclasses.field(default_factory=Parts)
     ttl_s: float = 0.0
