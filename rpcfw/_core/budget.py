@@ -17,7 +17,7 @@ _PREALLOCATION_DIVISOR = 4
 
 
 class Budget:
-    """A limit on the message memory of all connections of one client or server.
+    """A limit on the memory that a client or server uses for incoming messages, across all connections.
 
     Args:
         limit: The total number of bytes.
@@ -37,7 +37,10 @@ class Budget:
         return True
 
     def take_early(self, size: int) -> bool:
-        """Reserve memory for data yet to arrive. Return False if usage would exceed a quarter of the limit."""
+        """Reserve memory for data that has not arrived yet.
+
+        Return False if the total usage would exceed a quarter of the limit.
+        """
         return self.used + size <= self.limit // _PREALLOCATION_DIVISOR and self.take(size)
 
     def give(self, size: int) -> None:
@@ -88,7 +91,7 @@ class EarlyMemory:
     def earn(self, size: int) -> bool:
         """Record that a complete message of `size` bytes was received.
 
-        Return True if the message was large and the allowance now covers any body that can be preallocated.
+        Return True if the message was large and the connection may now preallocate bodies of the maximum size.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

@@ -72,7 +72,7 @@ class CallContext(Protocol):
 
 
 class Traffic(Protocol):
-    """Receives the byte and item counts of one call from the client's connection, for observers."""
+    """Receives the byte and item counts of a call from the client's connection, so that observers can report them."""
 
     def request(self, peer: str, size: int, /) -> None:
         """Record that `size` bytes of arguments were sent to `peer`."""
@@ -142,7 +142,7 @@ class Call(msgspec.Struct, frozen=True, eq=False):
 
         @property
         def server_context(self) -> CallContext | None:
-            """The caller's identity and the reply metadata on the server, or None on the client."""
+            """The call's server-side state, with the caller's identity and the reply metadata. None on the client."""
 
     @property
     def peer(self) -> str:
@@ -360,8 +360,9 @@ def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool =
     Args:
         timeout_s: The timeout, or None for no limit.
         what: The option or method to name in the error message.
-        may_have_passed: Also accept 0 and negative fractions such as -0.013, which ``ends_at - time()`` produces after
-            the deadline. Negative whole numbers are still rejected, because -1 is a common mistake for "no limit".
+        may_have_passed: Whether to also accept 0 and negative fractions such as -0.013, which ``ends_at - time()``
+            produces after the deadline. Negative whole numbers are still rejected, because -1 is often passed in error
+            to mean "no limit".
     """
     if timeout_s is not None and type(timeout_s) not in (int, float):
         check_number(timeout_s, f"{what}: timeout_s")

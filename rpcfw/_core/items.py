@@ -18,7 +18,7 @@ Batch = Sequence[Any]
 
 
 class Batches(Protocol):
-    """An async iterator of batches that can be closed. `is_cancel_safe` says whether waits may be cancelled."""
+    """A closable async iterator of item batches. Use `is_cancel_safe` to check whether a read can be cancelled."""
 
     def __aiter__(self) -> AsyncIterator[Batch]: ...
 
@@ -55,7 +55,7 @@ class Items(AsyncGenerator[Any, None]):
 
     @property
     def cancel_safe(self) -> bool:
-        """Whether the batches are cancel-safe."""
+        """Whether a pending read can be cancelled without ending the stream or losing an item."""
         return is_cancel_safe(self._batches)
 
     def __aiter__(self) -> Self:
@@ -80,7 +80,7 @@ class Items(AsyncGenerator[Any, None]):
             raise
 
     def _interrupted(self) -> None:
-        """Called when a wait for an item was cancelled. The reader may continue to read."""
+        """Handle the cancellation of a pending read. The stream can still be read afterwards."""
 
     async def aclose(self) -> None:
         """End the stream. Items that were not read are lost."""
@@ -110,7 +110,7 @@ class Items(AsyncGenerator[Any, None]):
 
 
 class _Resumed:
-    """Batches that begin with the rest of a partly read one."""
+    """An iterator of batches that first yields the remaining items of a partly read batch."""
 
     __slots__ = ("_batches", "_rest")
 
@@ -134,7 +134,7 @@ class _Resumed:
 
 
 class _Singles:
-    """Yields each item as a batch of one. This is not a generator, because a generator would have to be closed."""
+    """Yields each item as a single-item batch. This is a class because a generator would need to be closed."""
 
     __slots__ = ("_items",)
 
@@ -183,7 +183,7 @@ class WatchedItems:
 
     @property
     def cancel_safe(self) -> bool:
-        """Whether the items are cancel-safe."""
+        """Whether a pending read can be cancelled without ending the stream or losing an item."""
         return is_cancel_safe(self._items)
 
     def __aiter__(self) -> Self:
@@ -231,7 +231,7 @@ class WatchedItems:
 
 
 def batches_of(items: Any) -> AsyncIterator[Batch]:
-    """Iterate over any async iterable in batches, using its own batches if it has them and single items otherwise.
+    """Iterate over an async iterable in batches. If the iterable does not support batches, each has one item.
 
     Close the original iterable, not the returned iterator.
     """
@@ -239,7 +239,7 @@ def batches_of(items: Any) -> AsyncIterator[Batch]:
 
 
 def through(items: Any, layer: Callable[[Any], Any]) -> Any:
-    """Wrap a stream in a layer such as `WatchedItems`. If the stream has batches, wrap those, which is faster.
+    """Wrap a stream in a layer such as `WatchedItems`. For speed, whole batches are wrapped if possible.
 
     Args:
         items: An async iterable.

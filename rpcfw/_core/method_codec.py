@@ -71,7 +71,7 @@ class MethodCodec:
 
     @property
     def observed(self) -> Self:
-        """A copy for observed calls. Its `is_plain` is False, so replies take the path that notifies observers."""
+        """A copy of this codec for observed calls. `is_plain` is False in the copy, so observers see every reply."""
         if self._observed is None:
             self._observed = copy.copy(self)
             self._observed.is_plain = False

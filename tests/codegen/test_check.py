@@ -149,8 +149,8 @@ def test_a_dotted_name_is_imported_from_the_folder(versions: Project) -> None:
     [
         ("nowhere", "^nowhere: no module named 'nowhere'"),
         ("nowhere.json", "^nowhere.json: No such file"),
-        ("broken.json", "^broken.json: not JSON"),
-        ("other.json", "^other.json: valid JSON, but not a service schema"),
+        ("broken.json", "^broken.json: the file is not JSON"),
+        ("other.json", "^other.json: the file is valid JSON, but not a service schema"),
         ("empty", "^empty: empty declares no interface"),
         ("twice", "^twice: twice: a.Orders and b.Orders both declare the service 'shop.Orders'"),
         ("wrong", r"^wrong: Bad\.get, parameter 'x': the annotation is missing"),

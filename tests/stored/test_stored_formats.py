@@ -77,12 +77,14 @@ def with_a_new_kind() -> Schema:
     [
         ({"format": 2, "services": []}, "its format is 2, and this version reads up to 1"),
         ({"format": "next", "services": []}, "its format is 'next'"),
-        (with_a_new_call(), "shop.Orders.get is a call of the kind 'broadcast'"),
-        (with_a_new_kind(), "shop.Orders.get has a type of the kind 'matrix'"),
+        (with_a_new_call(), "shop.Orders.get has the unsupported call kind 'broadcast'"),
+        (with_a_new_kind(), "shop.Orders.get uses the unsupported type 'matrix'"),
     ],
 )
 def test_a_schema_file_of_a_newer_version_is_refused_as_such(document: Schema, unknown: str) -> None:
-    with pytest.raises(SchemaFileError, match=r"^written by a newer rpcfw: .*; update rpcfw$") as caught:
+    with pytest.raises(
+        SchemaFileError, match=r"^the file was written by a newer rpcfw: .*; update rpcfw$"
+    ) as caught:
         read_schemas(written(document))
     assert unknown in str(caught.value)
 

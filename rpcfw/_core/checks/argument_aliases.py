@@ -11,7 +11,7 @@ from typing import Any
 
 
 def alias_field() -> Any:
-    """Return a field for an alias or for `alias_values`. It is excluded from repr and comparison."""
+    """Return a dataclass field for an alias or for `alias_values`, excluded from `repr` and comparisons."""
     return dataclasses.field(default=None, repr=False, compare=False, kw_only=True)
 
 

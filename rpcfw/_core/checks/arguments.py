@@ -24,7 +24,7 @@ _MAX_SHOWN = 80
 
 
 def check_object(value: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError if `value` lacks the method, or is a class instead of an instance."""
+    """Raise TypeError if `value` lacks the required method, or is a class instead of an instance."""
     if isinstance(value, type):
         fix = _as_code(value) if callable(getattr(value, method, None)) else example
         raise TypeError(f"{name}={shown(value)} is a class: write {fix}")
@@ -33,7 +33,7 @@ def check_object(value: object, name: str, method: str, example: str) -> None:
 
 
 def check_objects(values: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError unless `values` is a sequence of objects that have the method."""
+    """Raise TypeError unless `values` is a sequence of objects that have the required method."""
     for index, value in enumerate(_sequence_of(values, name, method, example)):
         check_object(value, f"{name}[{index}]", method, example)
 
@@ -52,15 +52,15 @@ def check_middleware(values: object, name: str = "middleware") -> None:
             raise TypeError(f"{which} is not a function that takes a handler and returns one: write Retry()")
         elif inspect.iscoroutinefunction(value) or inspect.iscoroutinefunction(type(value).__call__):
             raise TypeError(
-                f"{which} is a coroutine function: write a plain one, which takes a handler and returns one that "
-                "awaits it"
+                f"{which} is a coroutine function: use a regular function that takes a handler and returns an "
+                "async handler"
             )
 
 
 def check_maker(value: object, name: str, method: str, example: str) -> None:
-    """Raise TypeError unless `value` is a factory that takes no arguments and returns objects with the method.
+    """Raise TypeError unless `value` is a no-argument factory for objects that have the required method.
 
-    The function is not called, so only classes are checked for the method.
+    The factory is not called, so the method can only be checked if the factory is a class.
     """
     if not callable(value):
         if callable(getattr(value, method, None)):
@@ -87,7 +87,10 @@ def check_maker(value: object, name: str, method: str, example: str) -> None:
 
 
 def check_instance(value: object, name: str, kind: type, example: str) -> None:
-    """Raise TypeError unless `value` is an instance of `kind`. For a dict, the message shows the equivalent call."""
+    """Raise TypeError unless `value` is an instance of `kind`.
+
+    If `value` is a dict, the error message shows the equivalent constructor call.
+    """
     if isinstance(value, kind):
         return
     if isinstance(value, Mapping) and value and all(isinstance(key, str) for key in value):

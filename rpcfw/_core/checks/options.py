@@ -1,4 +1,4 @@
-"""Validates the numeric fields of frozen dataclasses of limits, which often come from configuration files.
+"""Validates the numeric fields of dataclasses that hold limits, which often come from configuration files.
 
 Otherwise an invalid value would fail much later, in a connection callback, with an error that does not name the field.
 """
@@ -36,7 +36,7 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
 
 
 def _checked(name: str, value: Any, most: int | None) -> Any:
-    """Validate a value. Return a duration unchanged, or a count (if `most` is given) as an int."""
+    """Validate a numeric option. Return a count (if `most` is given) as an int, and a duration unchanged."""
     if not isinstance(value, bool):
         check_number(value, name)
     if not value >= 0:

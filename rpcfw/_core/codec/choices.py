@@ -12,7 +12,10 @@ _MAX_SHOWN = 12
 
 
 def choices_at(declared: Any, path: Sequence[str | int]) -> str:
-    """Describe the values allowed at a path, as in "; it must be 'red' or 'blue'". Empty if unrestricted."""
+    """Describe the allowed values of the field at a path, for use in an error message.
+
+    The result looks like "; it must be 'red' or 'blue'". It is empty if the field has no fixed set of values.
+    """
     values = [value for part in types_at(bare(declared), path) for value in _choices(part)]
     if not values:
         return ""
@@ -23,7 +26,7 @@ def choices_at(declared: Any, path: Sequence[str | int]) -> str:
 
 
 def class_at(declared: Any, path: Sequence[str | int]) -> str:
-    """Return the name of the class declared at a path, or an empty string unless there is exactly one."""
+    """Return the name of the class declared at a field path, or an empty string if there are none or several."""
     names = {part.__name__ for part in types_at(bare(declared), path) if _is_class_of_user(part)}
     return names.pop() if len(names) == 1 else ""
 
@@ -43,7 +46,7 @@ def _choices(declared: Any) -> Sequence[Any]:
 
 
 def types_at(declared: Any, path: Sequence[str | int]) -> Iterator[Any]:
-    """Yield the types that are declared at a path, with each member of a union separately."""
+    """Yield the types declared at a field path. Each member of a union is yielded separately."""
     if is_union(declared):
         for member in get_args(declared):
             yield from types_at(bare(member), path)

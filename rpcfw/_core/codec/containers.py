@@ -28,12 +28,12 @@ _FLAT = (str, bytes, int, float, bool, type(None), memoryview, bytearray)
 
 
 class ContainersError(ValueError):
-    """A message holds more lists and maps than allowed."""
+    """Raised when a message contains more lists and maps than allowed."""
 
 
 @remembered
 def holds_many(declared: Any) -> bool:
-    """Return whether a type can contain an unbounded number of containers, as any collection of non-scalars can."""
+    """Return whether a type can contain an unbounded number of containers, such as a list of lists."""
     within: list[Any] = []
 
     def walk(part: Any) -> bool:
@@ -118,7 +118,10 @@ _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
 def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
-    """Return whether a msgpack message exceeds either limit. Malformed messages are left for the decoder to reject."""
+    """Return whether a msgpack message has too many containers or values.
+
+    Malformed messages are left for the decoder to reject.
+    """
     position, containers, values, size, run = 0, 0, 0, len(data), _runs().match
     while position < size:
         if passed := run(data, position):

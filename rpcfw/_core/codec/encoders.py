@@ -39,7 +39,7 @@ def encoder_of(
     Args:
         declared: The type.
         check: Raises an error if a receiver would reject the encoded message.
-        encode_value: Encodes a value that needs no reduction.
+        encode_value: Encodes a value that has no undeclared fields to remove.
     """
     projection = projection_of(declared)
     if projection.is_open:
@@ -110,7 +110,7 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
 
 
 def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Return a function that reduces arguments to their declared types, or None if no type needs it.
+    """Return a function that removes undeclared fields from arguments, or None if no argument can have any.
 
     Only message classes can have undeclared fields. All other errors are left for the receiver to reject.
     """
@@ -134,9 +134,9 @@ def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]],
 def vectored(
     names: Sequence[str], encode: Callable[[tuple[Any, ...]], Encoded], encode_value: Callable[[Any], bytes]
 ) -> Callable[[tuple[Any, ...]], Encoded]:
-    """Encode large bytes arguments without copying them.
+    """Encode large `bytes` arguments without copying them.
 
-    They follow the rest of the map, so that the receiver need not copy the last one either.
+    These arguments are placed at the end of the map, so the receiver can also avoid copying the last argument.
     """
     keys = tuple(encode_value(name) for name in names)
 

@@ -29,16 +29,16 @@ Hook = Callable[[Any, Any], Any]
 
 
 class Deeper(metaclass=AnyInstance):
-    """Placeholder for a type below the last expanded level.
+    """A placeholder for the part of a recursive alias that has not been expanded yet.
 
-    Any value counts as its instance, because msgspec checks that after the hook.
+    Every value counts as an instance of this class, because msgspec calls `isinstance` on the decode hook's result.
     """
 
     declared: Any
 
 
 class Adapted(metaclass=AnyInstance):
-    """Placeholder for a type that pydantic reads. It has a validator, so the hook treats it as a model."""
+    """A placeholder for a type that pydantic decodes. The decode hook treats the placeholder as a model."""
 
     __pydantic_validator__: Any
     declared: Any
@@ -46,13 +46,16 @@ class Adapted(metaclass=AnyInstance):
 
 @remembered
 def adapted(declared: Any) -> Any:
-    """Return the placeholder for a type. Raises TypeError if pydantic does not support the type."""
+    """Return the placeholder class for a type that pydantic decodes. Raises TypeError if the type is unsupported."""
     known = {"__pydantic_validator__": adapter_of(declared).validator, "declared": declared}
     return type("Adapted", (Adapted,), known)
 
 
 def expanded(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Replace aliases and pydantic-only types. `around` lists the aliases that are being expanded."""
+    """Return a type with its aliases expanded and its pydantic-only types replaced by placeholders.
+
+    `around` lists the aliases that are currently being expanded.
+    """
     if is_foreign(declared):
         return adapted(declared)
     if is_alias(declared):
@@ -93,10 +96,10 @@ def _deeper(declared: Any) -> Any:
 
 
 class _DeeperError(ValueError):
-    """A validation error below the last expanded level, in a form to which msgspec adds the path.
+    """A validation error in a nested part of a recursive alias. msgspec adds the field path to this error.
 
     Attributes:
-        errors: the method of pydantic's error, if a model was invalid.
+        errors: The `errors` method of pydantic's `ValidationError`, if a model was invalid.
     """
 
     def __init__(self, error: msgspec.ValidationError) -> None:
@@ -105,7 +108,7 @@ class _DeeperError(ValueError):
 
 
 def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
-    """Validate a value at a placeholder. Raises ValueError."""
+    """Validate a value whose type is an unexpanded part of a recursive alias. Raises ValueError if it is invalid."""
     try:
         holder: Any = msgspec.convert((value,), _holder(stand_in.declared, hook), dec_hook=hook)
     except msgspec.ValidationError as error:

@@ -39,7 +39,7 @@ _TEXT_LIKE = (
 
 
 def _pydantic_names(cls: Any) -> set[str]:
-    """Return the names of a class and its bases that are defined in pydantic."""
+    """Return the names of the pydantic classes in a class's inheritance chain."""
     bases = cls.__mro__ if isinstance(cls, type) else ()
     return {base.__name__ for base in bases if base.__module__.startswith("pydantic.")}
 
@@ -94,12 +94,12 @@ def _is_encoding(part: Any) -> bool:
 
 
 def is_encoded(declared: Any) -> bool:
-    """Return whether a type, or a member of a union, is sent in another form than its value, like `Base64Bytes`."""
+    """Return whether a type is encoded before it is sent, like `Base64Bytes`. For a union, check each member."""
     return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
 
 
 def is_foreign(declared: Any) -> bool:
-    """Return whether pydantic must read a type, or a member of a union. Items and fields are not considered."""
+    """Return whether only pydantic can decode a type. Union members are checked, but items and fields are not."""
     alternatives = _alternatives(declared)
     if _is_encoding(declared) or any(map(is_foreign, alternatives)):
         return True
@@ -119,13 +119,13 @@ def _alternatives(declared: Any) -> tuple[Any, ...]:
 
 @remembered
 def holds_encoded(declared: Any) -> bool:
-    """Return whether a type contains an encoded type outside of models."""
+    """Return whether a type contains an encoded type, such as `Base64Bytes`, outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(_is_encoding, nested_types(declared, _OUTSIDE_MODELS)))
 
 
 @remembered
 def holds_foreign(declared: Any) -> bool:
-    """Return whether a type contains a type that pydantic must read, outside of models."""
+    """Return whether a type contains a pydantic-only type outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
 
 

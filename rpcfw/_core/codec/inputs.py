@@ -39,7 +39,7 @@ def nested_schemas(schema: Any) -> Iterator[Schema]:
 
 
 class _Walker:
-    """Copies a plain value along a core schema. Subclasses decide what happens to the fields of a class."""
+    """Copies a decoded value by walking a pydantic core schema. Subclasses define how fields are handled."""
 
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
@@ -70,7 +70,7 @@ class _Walker:
         return self._other(value)
 
     def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
-        """Return the schema that reads the items or fields of a value, and that of the class around it."""
+        """Return the inner schema that validates a value's items or fields, and the schema of the enclosing class."""
         if id(schema) not in self._resolved:
             self._resolved[id(schema)] = self._unwrap(schema)
         return self._resolved[id(schema)]
@@ -141,7 +141,7 @@ def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
 
 
 class UnsetFields(_Walker):
-    """Validates a value whose unset fields are marked.
+    """Validates a received value in which the sender has marked the unset fields.
 
     An unset field that has the receiver's default is left out, so pydantic does not validate it. Any other, such as an
     id from a default factory, is validated and then removed from `model_fields_set`.
@@ -184,9 +184,10 @@ class UnsetFields(_Walker):
         return default is not None and default == self._encode(value)
 
     def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
-        """Return None if the field must be passed to pydantic: its default varies, or a union may need it as a tag.
+        """Return a field's encoded default, or None if the field must always be passed to pydantic.
 
-        An unknown factory may have side effects, so it is called once, and only if the sender's value is empty.
+        A field must be passed if its default varies or if a union may need the field as a tag. An unknown default
+        factory may have side effects, so it is called once, and only if the sender's value is empty.
         """
         schema = field["schema"]
         factory = None if schema.get("default_factory_takes_data") else schema.get("default_factory")
@@ -201,7 +202,7 @@ class UnsetFields(_Walker):
         return self._encode(msgspec.msgpack.decode(expose_marks(data) or data))
 
     def _forget(self, result: Any, value: Any) -> None:
-        """Remove the marked fields from `model_fields_set` in all models of a result."""
+        """Remove the fields marked as unset from `model_fields_set`, in every model of a validated value."""
         if not isinstance(value, _NESTED):
             return
         is_model = hasattr(result, "__pydantic_fields_set__")
@@ -240,7 +241,7 @@ class UnsetFields(_Walker):
 
 
 class Aliases(_Walker):
-    """Renames fields to the keys that their classes expect by default."""
+    """Renames the keys of a decoded value from field names to the aliases that pydantic expects."""
 
     def __call__(self, value: Any) -> Any:
         """Return the value with the aliases as keys."""
@@ -272,7 +273,7 @@ def _first_path(alias: Any) -> list[Any]:
 
 
 def _put(container: Any, path: list[Any], value: Any) -> Any:
-    """Return the container with a value at the path of an `AliasPath`."""
+    """Store a value in a container at the location given by an `AliasPath`, and return the container."""
     if not path:
         return value
     step = path[0]
@@ -289,7 +290,7 @@ def _put(container: Any, path: list[Any], value: Any) -> Any:
 def needs_aliases(schema: Schema) -> bool:
     """Return whether pydantic would ignore `by_name=True` for an aliased field.
 
-    It does so below a model's own `__init__` and, in some versions, below a wrap validator.
+    This happens inside a model with a custom `__init__` and, in some pydantic versions, inside a wrap validator.
     """
     parts = list(nested_schemas(schema))
     return any("validation_alias" in part for part in parts) and any(

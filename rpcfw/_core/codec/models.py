@@ -50,7 +50,7 @@ pack_revealing = _hook(lambda secret: secret.get_secret_value())
 
 
 def dump(serializer: Any, value: Any, **options: Any) -> Any:
-    """Serialize a value with pydantic, so that pydantic can validate it again. Secrets are left to the hook."""
+    """Serialize a value with pydantic, in a form that pydantic can validate. The encode hook handles secrets."""
     return _restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), False)
 
 
@@ -147,7 +147,10 @@ def _written(model: Any, name: str) -> str:
 
 
 def mode_of_encoded(declared: Any) -> str:
-    """Return the serialization mode for an encoded type. JSON is used only if necessary, because it has no binary."""
+    """Return pydantic's serialization mode for an encoded type, such as `Base64Bytes`.
+
+    JSON mode is used only if necessary, because JSON cannot represent binary data.
+    """
     notes = (note for part in nested_types(declared, ()) for note in getattr(part, "__metadata__", ()))
     is_import = any(type(note).__name__ == "ImportString" for note in notes)
     return "python" if is_native(declared) and not is_import else "json"

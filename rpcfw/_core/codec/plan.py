@@ -80,12 +80,12 @@ class Plan:
     """The type to decode if it differs from `type`, as for a list of items."""
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """Decode a message in two parts.
+        """Decode a message that was received in two parts.
 
         Args:
-            head: the message without the content of its last value, which is binary.
-            binary: that content. It covers a whole `bytes` object, which is returned uncopied if the value is declared
-                as `bytes`.
+            head: The message without the content of its last value, which is binary.
+            binary: The content of the last value. It must span a whole `bytes` object, which is returned without
+                copying if the value is declared as `bytes`.
         """
         if self.type is bytes and len(head) == _BINARY_HEAD_BYTES:
             return binary.obj
@@ -242,7 +242,7 @@ def _default(value: Any) -> Any:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class ArgumentsPlan(Plan):
-    """The plan for a call's arguments.
+    """Encodes and decodes the arguments of a call.
 
     `decode_record` returns a Struct instead of the tuple from `decode_small`, which saves a function call if the caller
     builds its own tuple.
@@ -305,7 +305,7 @@ def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Calla
 def _with_unset_fields(
     declared: Any, parts: Sequence[Any], decode: Callable[[Buffer], Any]
 ) -> Callable[[Buffer], Any]:
-    """Extend a decoder to messages in which fields are marked as unset."""
+    """Wrap a decoder so that it also accepts messages in which fields are marked as unset."""
     decode_marked = _msgspec_decoder(declared, unpack_marked)
     types = list(types_at(bare(decodable(declared)), []))
     has_other_maps = any(map(_has_other_maps, parts))
@@ -329,7 +329,7 @@ def _has_other_maps(declared: Any) -> bool:
 
 
 def _without_values_in_errors(declared: Any, decode: Callable[[Buffer], Any]) -> Callable[[Buffer], Any]:
-    """Wrap the decoder of a type with secrets, because the errors of msgspec and pydantic quote the message."""
+    """Wrap a decoder to keep secrets out of its errors, because msgspec and pydantic errors quote the input."""
 
     def decode_quietly(data: Buffer) -> Any:
         try:

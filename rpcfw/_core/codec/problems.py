@@ -65,12 +65,12 @@ class PlacedError(MessageError):
 def explain_decoding(
     error: Exception, data: Buffer, decode: Callable[[Buffer], Any], declared: Any
 ) -> MessageError:
-    """Convert a decoding error to one that has the path and the invalid value.
+    """Convert a decoding error to an error that includes the field path and the invalid value.
 
     Args:
         error: the error that `decode` raised.
         data: the message.
-        decode: called again with parts of the message, to find the key in a dict.
+        decode: the decoder. It is called again on parts of the message to find the key of an invalid dict entry.
         declared: the type that `decode` returns.
     """
     if isinstance(error, MessageError):
@@ -115,7 +115,7 @@ def explain_decoding(
 
 
 def explain_encoding(error: Exception, value: Any) -> MessageError:
-    """Convert an encoding error to one that names the first part of `value` that cannot be serialized."""
+    """Convert an encoding error to an error that names the first part of `value` that cannot be serialized."""
     for path, part in _parts("", value, 0):
         place = path or "the value"
         try:
@@ -175,14 +175,14 @@ def _path_of(message: str) -> str:
 
 
 def _steps(path: str) -> list[tuple[str, str]]:
-    """Split a path into (name, index) pairs, in each of which one element is empty."""
+    """Split a field path into (name, index) pairs. Each pair has either a name or an index."""
     return _STEP.findall("." + path if path and not path.startswith("[") else path)
 
 
 def _locate(path: str, data: Buffer, decode: Callable[[Buffer], Any]) -> tuple[str, str]:
-    """Follow a path in a message. Return the path with dict keys filled in, and a suffix such as `: 'three'`.
+    """Look up a field path in a message. Return the path with its dict keys, and the value formatted for an error.
 
-    If the path cannot be followed, return it unchanged.
+    The value is formatted as a suffix, such as `: 'three'`. If the lookup fails, the path is returned unchanged.
     """
     if len(data) > _MAX_SEARCHED_BYTES:
         return path, ""
@@ -214,7 +214,7 @@ def _culprit(entries: dict[Any, Any], message: Any, path: str, decode: Callable[
             break
         suspects = half if refused else suspects[len(half) :]
     if not refused:
-        raise LookupError("none of them")
+        raise LookupError("no invalid dict entry was found")
     return suspects[0][0]
 
 

@@ -60,7 +60,10 @@ class _UnsupportedError(Exception):
 
 
 def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> Shape:
-    """Return a shape, or raise _UnsupportedError. Annotated types are unsupported: they may have constraints."""
+    """Return the `Shape` of a type, or raise `_UnsupportedError`.
+
+    `Annotated` types are unsupported, because they may have constraints.
+    """
     if next(places, None) is None:
         raise _UnsupportedError
     if declared is None:
@@ -93,7 +96,7 @@ def _union_of(parts: list[Shape]) -> Shape:
 
 
 def _is_simple(cls: Any) -> bool:
-    """Return whether creating an instance only sets its fields."""
+    """Return whether a class's constructor only assigns the fields and runs no other code."""
     fields = dataclasses.fields(cls)
     return (
         0 < len(fields) <= _MAX_FIELDS

@@ -73,7 +73,7 @@ def _fields_in(declared: Any, known: list[tuple[Any, Fields]]) -> Fields:
 
 
 def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
-    """Remove fields without rules, so that large lists without rules are not visited.
+    """Remove the fields that have no validation rules, so that validation can skip their values.
 
     Returns False if no rule is left.
     """
@@ -90,7 +90,10 @@ def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
 
 
 def _visit(value: Any, classes: Classes) -> None:
-    """Validate the objects in a newly decoded value. They can be modified because no other code has seen them yet."""
+    """Validate the objects in a newly decoded value.
+
+    The objects can safely be modified in place, because no other code refers to them yet.
+    """
     if isinstance(value, list | tuple | set | frozenset):
         parts = [(f"[{place}]", part, classes) for place, part in enumerate(value)]
     elif isinstance(value, dict):
@@ -164,7 +167,10 @@ class _Instance:
 
 
 def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
-    """Convert a type for pydantic, which does not support Structs or, before Python 3.12, the TypedDict of typing."""
+    """Convert a type to one that pydantic supports.
+
+    pydantic does not support msgspec Structs or, before Python 3.12, `typing.TypedDict`.
+    """
     if is_foreign(declared):
         return Any
     while isinstance(declared, NewType):
@@ -192,7 +198,7 @@ def _readable(declared: Any, around: tuple[Any, ...] = ()) -> Any:
 
 
 def _own_rules(declared: Any) -> Check | None:
-    """Return the check for a type's own rules, including those of its items if it is a collection."""
+    """Return a function that checks the constraints on a type, and on its items if the type is a collection."""
     if not _has_rules(declared):
         return None
     from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError

@@ -93,7 +93,7 @@ def sort_of(cls: Any) -> Sort:
 
 
 def remembered(find: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Cache a function by the declared type, since an interface uses the same types in many methods."""
+    """Cache a function's results by declared type, because an interface uses the same types in many methods."""
     known = functools.lru_cache(maxsize=4096)(find)
 
     @functools.wraps(find)
@@ -128,7 +128,7 @@ def fields_of(declared: Any) -> tuple[Field, ...]:
 
 
 def parts_of(declared: Any, inside: Container[Sort] = ()) -> Iterator[Any]:
-    """Yield a type and all types in it, without wrappers and without repetitions.
+    """Yield a type and every type nested in it, once each, with wrappers such as `Annotated` removed.
 
     Args:
         declared: the type.

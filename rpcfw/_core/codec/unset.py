@@ -30,21 +30,24 @@ _PREFIX_BYTES = PREFIX.encode()
 
 
 class _MarkedName(enum.Enum):
-    """Base of the keys for unset fields. msgspec encodes an enum by its value, and `Raw` itself is not hashable."""
+    """Base class for the dict keys of unset fields.
+
+    The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
+    """
 
     __hash__ = object.__hash__
 
 
 @functools.lru_cache(maxsize=4096)
 def marked_name(name: str) -> Any:
-    """Return the dict key that is encoded as the marked name of a field."""
+    """Return a dict key that encodes as the field's name, marked as unset."""
     text = name.encode()
     make: Any = _MarkedName
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
 
 
 def with_marks(model: Any, fields: Any) -> Any:
-    """Return the serialized fields of a model instance, with the names of the unset ones marked."""
+    """Return the serialized fields of a model instance, with a mark on the name of each unset field."""
     given = getattr(model, "__pydantic_fields_set__", None)  # an ORM may create instances without it
     declared = type(model).__pydantic_fields__
     if given is None or not isinstance(fields, dict) or declared.keys() <= given:
@@ -56,7 +59,7 @@ def with_marks(model: Any, fields: Any) -> Any:
 
 
 def with_text_keys(value: Any) -> Any:
-    """Replace the marked names in a value with text, which can be sorted."""
+    """Replace the marked field names in a value with strings, so that the keys can be sorted."""
     if type(value) is list:
         return list(map(with_text_keys, value))
     if type(value) is not dict:
@@ -68,7 +71,10 @@ def with_text_keys(value: Any) -> Any:
 
 
 def _layout(head: int) -> tuple[int, int, int]:
-    """Return the size of a msgpack value's length field, its fixed size, and its values per unit of length."""
+    """Return the layout of a msgpack value.
+
+    The layout is the size of the length field, the fixed size, and the number of nested values per unit of length.
+    """
     if 0xA0 <= head <= 0xBF:
         return 0, head & 0x1F, 0
     if 0x80 <= head <= 0x9F:
@@ -86,7 +92,10 @@ _LAYOUTS = tuple(map(_layout, range(256)))
 
 
 def expose_marks(data: bytes) -> bytes | None:
-    """Return the message with `PREFIX` before each marked name; None if it has no marks or is incomplete."""
+    """Return the message with `PREFIX` added to each field name that is marked as unset.
+
+    Return None if the message has no marked names or is incomplete.
+    """
     pieces: list[bytes] = []
     outer: list[tuple[int, bool]] = []
     at = copied = 0
@@ -117,12 +126,12 @@ def expose_marks(data: bytes) -> bytes | None:
 
 
 def is_marked(key: Any) -> bool:
-    """Return whether a key has the prefix."""
+    """Return whether a key starts with the prefix that marks an unset field."""
     return type(key) is str and key.startswith(PREFIX)
 
 
 def without_marks(value: Any, types: Sequence[Any] = ()) -> Any:
-    """Remove the prefixes from a plain value, except in the parts that one of `types` declares as a model."""
+    """Remove the unset-field prefixes from a decoded value, except in parts that `types` declares as models."""
     if type(value) not in (dict, list) or any(map(_is_validated, types)):
         return value
 

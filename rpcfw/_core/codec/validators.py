@@ -96,7 +96,7 @@ def _is_strict(schema: Any) -> bool:
 
 
 def _after_conversion(model: Any, validate: Validate) -> Validate:
-    """Wrap a strict model's validator to convert values first, such as dates, which are sent as strings.
+    """Wrap the validator of a strict model so that values sent as strings, such as dates, are converted first.
 
     A value that cannot be converted is passed on, so that pydantic reports the error.
     """
@@ -165,10 +165,10 @@ def _holds_binary(value: Any) -> bool:
 
 
 def decodable(declared: Any) -> Any:
-    """Return the type to pass to msgspec, which is a placeholder if pydantic must decode it. Raises TypeError.
+    """Return the type to pass to msgspec, or a placeholder class if pydantic must decode the type.
 
     Only pydantic can distinguish the models in a union. The placeholder class has a validator, so `unpack_foreign`
-    treats it as a model.
+    treats it as a model. Raises TypeError if the type is not supported.
     """
     if "pydantic" not in sys.modules or not _joins_models(declared):
         return declared

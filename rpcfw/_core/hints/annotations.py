@@ -23,7 +23,7 @@ NO_NAMES: Final[Namespace] = MappingProxyType({})
 
 
 def namespace_of(frame: FrameType | None) -> Namespace:
-    """Return the local names visible at a class declaration, from the enclosing class bodies and function."""
+    """Return the local names that are visible where a class is declared, from enclosing classes and functions."""
     names: dict[str, Any] = {}
     while frame is not None and frame.f_locals is not frame.f_globals:
         names = {**frame.f_locals, **names}

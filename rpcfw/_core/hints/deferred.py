@@ -20,7 +20,7 @@ def import_deferred(module: str, name: str) -> Any:
 
     Raises:
         LookupError: the module has no such import.
-        ImportError: the import fails; its name is `name`.
+        ImportError: the import fails. The exception's `name` attribute is set to `name`.
     """
     statement = _deferred_imports(sys.modules[module])[name]
     names: dict[str, Any] = {"__name__": module, "__package__": sys.modules[module].__package__}

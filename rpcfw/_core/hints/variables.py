@@ -1,6 +1,6 @@
 """Binds type variables of generic classes, and replaces unbound ones by their default, constraints or bound.
 
-It works on resolved types; `annotations` resolves them.
+The types must already have been resolved by the `annotations` module.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def is_settled(hint: Any) -> bool:
 
 
 class _ByIdentity:
-    """A cache key that compares a type by identity, since unions are equal in any order of their members."""
+    """A cache key that compares types by identity, because `==` ignores the order of a union's members."""
 
     __slots__ = ("hint",)
 
@@ -93,7 +93,10 @@ def _is_settled(key: _ByIdentity) -> bool:
 
 
 def is_typed_dict(cls: Any) -> bool:
-    """Return whether a class is a TypedDict, also of typing_extensions, which pydantic requires on Python 3.11."""
+    """Return whether a class is a TypedDict from `typing` or `typing_extensions`.
+
+    pydantic requires the `typing_extensions` version on Python 3.11.
+    """
     return isinstance(cls, type) and issubclass(cls, dict) and hasattr(cls, "__required_keys__")
 
 

@@ -34,7 +34,7 @@ def describe_literal(values: tuple[Any, ...], where: str) -> list[Schema]:
 
 
 def with_one_literal(members: list[Schema]) -> list[Schema]:
-    """Merge all Literals in a union into one, without values that another member allows anyway."""
+    """Merge all Literals in a union into one, and drop the values that another union member already accepts."""
     rest: list[Schema] = []
     values: list[Any] = []
     for member in members:

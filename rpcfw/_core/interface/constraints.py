@@ -65,7 +65,7 @@ def _constraints_of(item: Any) -> Iterator[tuple[str, Any]]:
 
 
 def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any]:
-    """Add constraints to a type. In a union, only members of a suitable kind get them."""
+    """Add constraints to a type. In a union, they are added only to the members that they can apply to."""
     if schema["kind"] == "union":
         return {**schema, "members": [constrained(member, constraints) for member in schema["members"]]}
     held = {name: value for name, value in constraints.items() if schema["kind"] in _APPLIES_TO[name]}

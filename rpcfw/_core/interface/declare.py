@@ -208,7 +208,8 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
             )
         if spec.name in methods:
             raise declared.fault(
-                f"the name {spec.name!r} is already used by {methods[spec.name].attribute}; rename one with name="
+                f"the name {spec.name!r} is already used by {methods[spec.name].attribute}; "
+                "rename one method with name="
             )
         _check_types(declared, spec, describer)
         methods[spec.name], schemas[spec.name] = spec, method_schema(spec, describer)

@@ -39,12 +39,15 @@ def function_of(method: Any) -> FunctionType | None:
 
 
 def mark_blocking(method: Any, function: Callable[..., Any], offload: Offload) -> None:
-    """Record that a coroutine function only offloads a sync function, so that a server can run that one directly."""
+    """Mark a coroutine function as a wrapper that offloads a sync function.
+
+    A server can then run the sync function directly.
+    """
     setattr(method, _BLOCKING, (method, function, offload))
 
 
 def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
-    """Return the sync function and offload mode recorded by `mark_blocking`, or None. The function is bound."""
+    """Return the bound sync function and the offload mode recorded by `mark_blocking`, or None if there are none."""
     noted: tuple[Any, Any, Offload] | None = getattr(method, _BLOCKING, None)
     if noted is None:
         return None

@@ -126,7 +126,7 @@ class Describer:
         return described
 
     def _inside(self, declared: Any, path: str) -> Schema:
-        """Describe the items of a collection. An alias may be recursive here."""
+        """Return the schema of a collection's items, in which recursive aliases are allowed."""
         outside = self._expanding, self._around
         self._expanding, self._around = [], [*self._around, *self._expanding]
         described = self.describe(declared, path)
@@ -206,7 +206,7 @@ class Describer:
         return described
 
     def _enter(self, declared: Any) -> None:
-        """Record that the description of a type has started, to notice when it contains itself."""
+        """Record that a type is being described, in order to detect recursive types."""
         origin = get_origin(declared) or declared
         self._open.append(origin)
         if self._open.count(origin) > _MAX_NESTING:
@@ -256,7 +256,7 @@ class Describer:
         self._expanding, self._around, self._in_model = outside
 
     def _name(self, cls: type, arguments: tuple[Any, ...]) -> str:
-        """Return the qualified name of a class. Further classes with the same name are numbered in order."""
+        """Return the qualified name of a class. If several classes have the same name, the later ones are numbered."""
         qualified = f"{cls.__module__}.{cls.__qualname__}"
         if arguments:
             qualified += f"[{', '.join(label(argument) for argument in arguments)}]"

@@ -22,7 +22,7 @@ _MAX_FRAGMENTS: Final = 4
 
 
 class _Seen(NamedTuple):
-    """A placeholder in the JSON for the number of a class that was written before."""
+    """A placeholder for a class that appeared earlier in the JSON. It is replaced with that class's number."""
 
     name: str
 
@@ -39,12 +39,12 @@ class Fingerprint(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Fragment:
-    """The JSON of a class, which can be used again if the same classes were written before it.
+    """The cached JSON of a class. It can be reused whenever the same classes precede it in the output.
 
     Attributes:
-        parts: the JSON.
-        first_met: the classes that are first written here, in their order.
-        known: the classes that were written before.
+        parts: The pieces of the JSON text.
+        first_met: The classes that appear for the first time in this fragment, in order.
+        known: The classes that appeared before this fragment.
     """
 
     parts: tuple[str | _Seen, ...]
@@ -53,7 +53,7 @@ class _Fragment:
 
 
 class Fingerprints:
-    """Fingerprints of the methods of one service, which share their definitions.
+    """Computes the fingerprints of a service's methods, which share one set of type definitions.
 
     The hashed JSON contains no class names. A class is written in full where a method first uses it, and by a number
     afterwards. The types that a method names directly are cached for all methods, since large interfaces often use one

@@ -17,7 +17,10 @@ from rpcfw._core.interface.spec import REQUIRED, MethodSpec
 
 
 def misfit(function: Callable[..., Any], method: MethodSpec) -> str:
-    """Return why a bound function cannot accept a method's arguments, with a fix, or an empty string if it can."""
+    """Check whether a bound function accepts a method's arguments.
+
+    Return a description of the problem and its fix, or an empty string if there is no problem.
+    """
     if _has_same_names(function, method):
         return ""
     try:

@@ -13,7 +13,10 @@ from rpcfw._core.interface.refusals import TEXT_LIKE
 
 
 def if_loaded(module: str, name: str) -> Any:
-    """Return a module attribute, or an empty tuple, which `isinstance` never matches, if the module is not imported."""
+    """Return an attribute of a module if the module has been imported.
+
+    Otherwise return an empty tuple, which never matches in `isinstance`.
+    """
     return getattr(sys.modules.get(module), name, ())
 
 
@@ -41,14 +44,14 @@ _HAS_OFFSET = {"AwareDatetime": True, "NaiveDatetime": False}
 
 
 def kind_in_model(declared: type) -> str | None:
-    """Return the kind that a type is sent as inside a pydantic model, or None if it needs no special handling."""
+    """Return the schema kind of a type inside a pydantic model, or None if the type needs no special handling."""
     if issubclass(declared, TEXT_LIKE):
         return "str"
     return kind_of_pydantic(declared)
 
 
 def kind_of_pydantic(declared: type) -> str | None:
-    """Return the kind of value that one of pydantic's own types is sent as; None for any other type."""
+    """Return the schema kind of a type that pydantic defines, or None for any other type."""
     names = [base.__name__ for base in declared.__mro__ if base.__module__.startswith("pydantic.")]
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 

@@ -225,20 +225,23 @@ def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
 
 
 def _layers(cls: type, attribute: str) -> tuple[Any, ...]:
-    """Return a method's wrappers and the function of its ``def`` in this class, or () if they do not lead to it."""
+    """Return the chain of wrappers from a method to the function defined with ``def`` in this class.
+
+    Return an empty tuple if the wrappers do not lead to that function.
+    """
     chains = wrapped_by(vars(cls).get(attribute))
     return next((layers for layers in chains if _def_name(cls, layers[-1]) == attribute), ())
 
 
 def _def_name(cls: type, function: Any) -> str:
-    """Return the name of a function's ``def`` if that is in the body of this class, otherwise ""."""
+    """Return a function's name if it was defined in the body of this class, and an empty string otherwise."""
     qualname = function.__code__.co_qualname if type(function) is FunctionType else ""
     owner, _, name = qualname.rpartition(".")
     return name if owner == cls.__qualname__ else ""
 
 
 def _attribute_of(cls: type, marked: Any) -> str:
-    """Return the name of the ``def`` that a marked object decorates, or "" if there is none in this class."""
+    """Return the name of the method that a marked object wraps, or an empty string if the class has none."""
     for layers in wrapped_by(marked):
         name = _def_name(cls, layers[-1])
         # The object may also refer to another method, as in `preview = public(cached(count))`.

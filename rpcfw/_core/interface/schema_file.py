@@ -39,17 +39,19 @@ def read_schemas(data: bytes) -> list[Schema]:
     try:
         document = json_of(text_of(data))
     except TextError as error:
-        raise SchemaFileError(f"not JSON ({error}); generate it with `rpcfw gen MODULE --schema`") from None
+        raise SchemaFileError(
+            f"the file is not JSON ({error}); generate it with `rpcfw gen MODULE --schema`"
+        ) from None
     written = document.get("format", 0) if isinstance(document, dict) else 0
     if not isinstance(written, int) or written > FORMAT:
         raise SchemaFileError(
-            f"written by a newer rpcfw: its format is {written!r}, and this version reads up to {FORMAT}; "
-            "update rpcfw"
+            f"the file was written by a newer rpcfw: its format is {written!r}, and this version reads up to "
+            f"{FORMAT}; update rpcfw"
         )
     found = document.get("services", [document]) if isinstance(document, dict) else document
     if not isinstance(found, list) or not all(map(_is_service, found)):
         raise SchemaFileError(
-            "valid JSON, but not a service schema; generate it with `rpcfw gen MODULE --schema`"
+            "the file is valid JSON, but not a service schema; generate it with `rpcfw gen MODULE --schema`"
         )
     if not found:
         raise SchemaFileError("the file contains no services; generate it with `rpcfw gen MODULE --schema`")
@@ -75,8 +77,8 @@ def _completed(schema: Schema) -> Schema:
     for name, method in methods.items():
         if method["kind"] not in _CALLS:
             raise SchemaFileError(
-                f"written by a newer rpcfw: {schema['service']}.{name} is a call of the kind {method['kind']!r}, which "
-                "this version does not know; update rpcfw"
+                f"the file was written by a newer rpcfw: {schema['service']}.{name} has the unsupported call kind "
+                f"{method['kind']!r}; update rpcfw"
             )
         types = [method["parameters"], method["result"], method["raises"]]
         _refuse_unknown(types, f"{schema['service']}.{name}")
@@ -96,8 +98,7 @@ def _refuse_unknown(part: Any, where: str) -> None:
     kind = part.get("kind")
     if kind is not None and kind not in KINDS:
         raise SchemaFileError(
-            f"written by a newer rpcfw: {where} has a type of the kind {kind!r}, which this version does not know; "
-            "update rpcfw"
+            f"the file was written by a newer rpcfw: {where} uses the unsupported type {kind!r}; update rpcfw"
         )
     for name, one in part.items():
         if name != "default":  # a default is a value, and may look like a type

@@ -48,7 +48,7 @@ class Field:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Shape:
-    """The structure of a message class.
+    """The fields and wire layout of a message class.
 
     Attributes:
         layout: "map" if the fields are sent by name, or "array" if they are sent by position.

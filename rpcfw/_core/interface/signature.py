@@ -93,7 +93,7 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
 
 
 def default_offload(function: Any, kind: CallKind) -> Offload:
-    """Return where a handler runs by default: in a thread if it is sync and unary, and otherwise on the loop."""
+    """Return where a handler runs by default. Sync unary handlers run in a thread, and all others on the loop."""
     if kind is CallKind.UNARY and function is not None and not is_async(function):
         return "thread"
     return "none"
@@ -128,7 +128,8 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
         stars = "*" if parameter.kind is parameter.VAR_POSITIONAL else "**"
         fix = "list[...]" if stars == "*" else "dict[str, ...]"
         raise declared.fault(
-            f"{stars}{name} cannot be serialized: each argument has a name and a type; take one {fix}", name
+            f"{stars}{name} cannot be serialized: each argument needs a name and a type; use a single {fix} parameter",
+            name,
         )
     if name not in hints:
         raise declared.fault(
@@ -142,7 +143,7 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
     default = REQUIRED if parameter.default is parameter.empty else parameter.default
     is_stream = origin in _STREAM_PARAMETERS
     if origin is collections.abc.AsyncGenerator:
-        raise declared.fault("a stream of arguments is an AsyncIterator; write AsyncIterator[...]", name)
+        raise declared.fault("a stream parameter must be an AsyncIterator; write AsyncIterator[...]", name)
     if is_stream:
         if default is not REQUIRED:
             raise declared.fault(f"a stream cannot have the default {default!r}; remove it", name)
@@ -163,7 +164,9 @@ def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
         (None,),
         (type(None),),
     ):
-        raise declared.fault(f"nothing can be sent into a remote {label(hint)}; write AsyncIterator[...]")
+        raise declared.fault(
+            f"a remote {label(hint)} cannot receive values from asend(); write AsyncIterator[...]"
+        )
     return True, _item(declared, hint)
 
 
@@ -183,7 +186,7 @@ def _bare(hint: Any) -> Any:
 
 
 def _check_function(declared: Declaration, streams_out: bool, streams_in: list[str]) -> None:
-    """Check that the kind of function agrees with its annotations."""
+    """Check that a method's annotations match how it is defined: sync or async, and with or without `yield`."""
     function, attribute = declared.function, declared.attribute
     if streams_out and inspect.iscoroutinefunction(function):
         raise declared.fault(
@@ -212,11 +215,11 @@ def _check_options(declared: Declaration, kind: CallKind, result: Any) -> None:
             )
     if oneway and kind is not CallKind.UNARY:
         raise declared.fault(
-            f"a one-way call has no reply and no stream, but this is {kind.value}; remove oneway=True"
+            f"a one-way method must be unary, but this is a {kind.value} method; remove oneway=True"
         )
     if oneway and result is not type(None):
         raise declared.fault(
-            f"a one-way call has no reply, but this returns {label(result)}; write `-> None`"
+            f"a one-way call has no reply, but this method returns {label(result)}; write `-> None`"
         )
     if oneway and declared.options.raises:
         raise declared.fault("a one-way call has no reply that could carry an error; remove raises=")

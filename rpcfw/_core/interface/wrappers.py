@@ -1,4 +1,4 @@
-"""Finds the functions that a method wraps, also if its decorators do not use `functools.wraps`.
+"""Finds the functions that a method wraps, even if its decorators do not use `functools.wraps`.
 
 Only attributes that Python code can read are followed. No property or `__getattr__` is called.
 """
@@ -25,7 +25,10 @@ _GETTERS = ("__dict__", "__wrapped__", "cell_contents")
 
 
 def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any, ...]]:
-    """Yield the chain of wrappers from an object to each callable or descriptor that it refers to, shortest first."""
+    """Find each callable or descriptor that an object refers to, and yield the chain of wrappers that leads to it.
+
+    Shorter chains are yielded first.
+    """
     seen = {id(outermost), id(not_through)}
     waiting: deque[tuple[Any, tuple[Any, ...]]] = deque([(outermost, ())])
     while waiting:

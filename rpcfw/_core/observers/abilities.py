@@ -32,7 +32,7 @@ def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
 
 
 class SkippingObserver(Observer):
-    """Wraps an observer and forwards only the calls that it does not skip."""
+    """Wraps an observer so that it is not notified of the calls that it chooses to skip."""
 
     def __init__(self, observer: Observer) -> None:
         self.sides = observer.sides
@@ -62,7 +62,7 @@ def with_skipping(observers: Sequence[Observer]) -> list[Observer]:
 
 
 def counter_of(observer: Observer | None, method: MethodSpec, observers: Observers) -> CallCounter | None:
-    """Return an observer's counter for a method, or None if it has none. Exceptions are logged and yield None."""
+    """Return an observer's counter for a method, or None. If the observer raises, log the error and return None."""
     try:
         return observer.counter(method) if observer is not None else None
     except Exception as problem:

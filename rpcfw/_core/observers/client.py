@@ -82,7 +82,7 @@ class ClientObservers:
 
 
 def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call], Call | None]) -> Handler:
-    """Return a handler that routes skipped calls around the observers, without adding a coroutine."""
+    """Return a handler that bypasses the observers for skipped calls, without the overhead of an extra coroutine."""
 
     def choose(call: Call) -> Awaitable[Any]:
         try:
@@ -108,7 +108,7 @@ class _Attempts(RetryableHandler):
         self._observed = observed.attempt
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make an attempt."""
+        """Make one attempt at a call and report it to the observers."""
         return (self._unobserved if call.traffic is None else self._observed)(call, recover)
 
 
@@ -160,11 +160,11 @@ class _Counting:
     """Counts a client's unary calls for one observer.
 
     Attributes:
-        unary: The counted unary methods, whose calls the compiled core may make.
+        unary: The unary methods that have a counter. The compiled core may handle calls to these methods.
     """
 
     def __init__(self, observer: Observer, observed: Handler) -> None:
-        """`observed` handles the calls that need full `begin` and `end` notifications."""
+        """Create the counting handler. `observed` handles calls that need `begin` and `end` notifications."""
         self._observer = observer
         self._observed = observed
         self._observers = Observers((), Side.CLIENT)

@@ -81,7 +81,10 @@ def check_observers(observers: Sequence[Observer]) -> None:
 
 
 def attached(observers: Sequence[Observer], owner: object) -> list[Observer]:
-    """Attach the observers to a server or client and return the results. Raises TypeError if one is not an observer."""
+    """Call `attach` on each observer, and return the observers that the server or client should use.
+
+    Raises TypeError if an `attach` method returns something other than an `Observer`.
+    """
     made = [observer.attach(owner) for observer in observers]
     for observer, own in zip(observers, made, strict=True):
         if not isinstance(own, Observer):
@@ -91,7 +94,7 @@ def attached(observers: Sequence[Observer], owner: object) -> list[Observer]:
 
 
 class Observation(ObservedCall):
-    """A call and its observers. Implements `Traffic` for the connection that carries the call.
+    """Reports the progress of one call to its observers. Implements `Traffic` for the call's connection.
 
     Attributes:
         observers: The observers to notify.
@@ -102,7 +105,10 @@ class Observation(ObservedCall):
     begun: Sequence[tuple[Observer, Any]] = ()
 
     def begin(self, only: Sequence[Observer] = ()) -> None:
-        """Notify all observers, or those in `only`, of the start of the call and of any items already received."""
+        """Notify the observers that the call has started, and report any items already received.
+
+        If `only` is given, only those observers are notified.
+        """
         observers = self.observers
         self.begun = begun = []
         for observer in only or observers.each:
@@ -171,7 +177,7 @@ class Observation(ObservedCall):
 
 
 class MadeCall(Observation):
-    """The observation of a client call or of one attempt.
+    """Reports the progress of a client call, or of one attempt, to observers.
 
     Attributes:
         context: The context in which the observers' `begin` and `end` run.
@@ -308,7 +314,10 @@ def observed_calls(handler: Handler, observers: Sequence[Observer]) -> Handler:
 
 
 def exact_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """Return a precise clock for a loop. uvloop's own has millisecond resolution and updates once per iteration."""
+    """Return a high-resolution clock for an event loop.
+
+    uvloop's clock only has millisecond resolution, and is updated once per loop iteration.
+    """
     is_simulated = (
         isinstance(loop, asyncio.BaseEventLoop) and type(loop).time is not asyncio.BaseEventLoop.time
     )

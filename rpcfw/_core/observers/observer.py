@@ -49,7 +49,7 @@ class ObservedCall(msgspec.Struct, eq=False):
         items_sent: The number of stream items that this side has sent.
         items_received: The number of stream items that this side has received.
         code: The error code, or None if the call succeeded or is still in progress.
-        error: The exception raised by the handler or to the caller, or None on success.
+        error: The exception that the handler raised or that the caller received, or None on success.
         refused: Whether the call was rejected before the handler ran, because of invalid arguments, a limit, an unknown
             method or middleware.
     """

@@ -1,4 +1,4 @@
-"""A server's observers, and the cheap way to report small unary calls to them.
+"""A server's observers, and the fast path for reporting small unary calls to them.
 
 If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
 and an `end` for each observer. `CountedCall` has these rules for both the dispatcher and the compiled core.
@@ -30,12 +30,12 @@ class ServerObservers(Observers):
     """The observers of a server.
 
     Attributes:
-        has_fast_path: at most one observer counts calls, and all others can skip them.
-        counting: the observer that counts, if there is one.
-        counters: its counter for each method that has been called; None if it wants `begin` and `end` instead.
+        has_fast_path: whether at most one observer counts calls, and all others can skip them.
+        counting: the observer that counts calls, if there is one.
+        counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
         skipping: the observers that can skip calls.
-        skips_served: decides from a call's metadata alone whether to skip it. The compiled core needs this function.
-        reports_failures: a skipped call is still reported to `skipping` if it fails.
+        skips_served: a function that decides from a call's metadata whether to skip the call, for the compiled core.
+        reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
     """
 
     def __init__(self, observers: Sequence[Observer]) -> None:
@@ -55,7 +55,7 @@ class ServerObservers(Observers):
             self.skips_served = skips_served_of(others[0])
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
-        """Return the observation of a small unary call."""
+        """Return the object that reports a small unary call to the observers."""
         observers, counter = self.skipping, None
         if not self.has_fast_path:
             observers = self
@@ -80,7 +80,7 @@ class ServerObservers(Observers):
 
 
 class CountedCall(Observation):
-    """A small unary call, which one observer counts and the others may skip.
+    """Reports a small unary call on the fast path, where one observer counts calls and the others may skip them.
 
     Attributes:
         server: all observers of the server.
@@ -107,7 +107,7 @@ class CountedCall(Observation):
         self.begun, self.counter = begun, None
 
     def fail(self, error: BaseException, code: Code, *, refused: bool) -> None:
-        """Record a failure, which some observers want to see even though they skipped the call."""
+        """Record a failure. Some observers are notified of failures even if they skipped the call."""
         if self.server.reports_failures and not self.begun:
             Observation.begin(self)
         Observation.fail(self, error, code, refused=refused)

@@ -1,4 +1,4 @@
-"""The wall clock, for times that are shared with others, such as the expiry of a token."""
+"""The wall clock, for timestamps that are shared between processes, such as a token's expiry time."""
 
 from __future__ import annotations
 

@@ -48,7 +48,10 @@ class Deadlines:
         self.next_look = math.inf
 
     def watch(self, deadline: float) -> None:
-        """Make sure that the timer fires by a deadline. Callers skip this when the deadline is after `next_look`."""
+        """Make sure that the timer fires no later than the given deadline.
+
+        Callers do not need to call this for a deadline that is later than `next_look`.
+        """
         if deadline < self.next_look:
             if self._timer is not None:
                 self._timer.cancel()
@@ -82,7 +85,7 @@ class Deadlines:
 def came_late(timeout: asyncio.Timeout) -> bool:
     """Return whether a timeout expired late because this process was paused.
 
-    The awaited data may have arrived unread, so a late timeout says nothing about the peer.
+    The expected data may have arrived during the pause, so a late timeout does not mean that the peer has failed.
     """
     when = timeout.when()
     return when is not None and asyncio.get_running_loop().time() - when > LATE_S

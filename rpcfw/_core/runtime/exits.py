@@ -1,6 +1,6 @@
-"""Handles exceptions of a handler that have a special meaning for asyncio, such as StopIteration and SystemExit.
+"""Handles exceptions that asyncio treats specially, such as StopIteration and SystemExit, when a handler raises them.
 
-They only end the call, like any other exception. Ctrl-C, or a signal handler that calls `sys.exit`, ends the process.
+These exceptions only fail the call. Ctrl-C, or a signal handler that calls `sys.exit`, still ends the process.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ would close or cancel the waiting task, or stop the event loop, instead of faili
 
 
 def ordinary(error: BaseException) -> Exception:
-    """Return a regular `Exception` with the same name and message as one of `EXITS`, to raise instead of it."""
+    """Convert an exception listed in `EXITS` to a regular `Exception` with the same name and message."""
     kind = type(type(error).__name__, (Exception,), {"__module__": type(error).__module__})
     made: Exception = kind(*error.args)
     return made
@@ -52,7 +52,8 @@ def ends_process(error: BaseException) -> bool:
 def end_process(loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
     """Raise an exception in a callback of the loop, so that it ends the process.
 
-    An eager task starts within the callback that reads its request, and there uvloop would only close the connection.
+    An eager task starts inside the callback that reads its request. If the exception were raised in that callback,
+    uvloop would only close the connection.
     """
     loop.call_soon(_raise, error)
 

@@ -51,7 +51,7 @@ def _wake(waiter: asyncio.Future[bool], changed: bool) -> None:
 
 
 class KeyedNotifier:
-    """A `Notifier` for each key, such as the name of a service. True while any task waits."""
+    """Holds a `Notifier` for each key, such as a service name. The object is truthy while any task is waiting."""
 
     def __init__(self) -> None:
         self._notifiers: dict[str, Notifier] = {}
@@ -71,7 +71,7 @@ class KeyedNotifier:
             notifier.notify()
 
     async def next_change(self, key: str) -> None:
-        """Wait for the next change of a key."""
+        """Wait until `notify` is next called for the given key."""
         notifier = self._notifiers.setdefault(key, Notifier())
         try:
             await notifier.next_change()

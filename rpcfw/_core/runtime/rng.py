@@ -7,7 +7,7 @@ import random
 
 
 def new_rng() -> random.Random:
-    """Return a new random number generator. A simulated loop derives it from its seed with its `new_rng` method."""
+    """Return a new random number generator. On a simulated loop, the generator is derived from the loop's seed."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:

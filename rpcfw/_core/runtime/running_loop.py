@@ -28,7 +28,7 @@ _PLAIN = ("asyncio", "uvloop")
 
 
 def mark_of_thread() -> ThreadMark:
-    """Return the mark of the current thread."""
+    """Return the `ThreadMark` lock that identifies the current thread."""
     mark: ThreadMark = getattr(_here, "mark", NO_THREAD)
     if not mark._is_owned():
         mark = _here.mark = threading.RLock()
@@ -38,7 +38,7 @@ def mark_of_thread() -> ThreadMark:
 
 
 def _forget_threads() -> None:
-    """Reset all marks after a fork, because the child inherits its parent's thread IDs but not its loops."""
+    """Reset all `ThreadMark` locks after a fork. The child inherits its parent's thread IDs, but not its loops."""
     for mark in list(_marks):
         mark._at_fork_reinit()
 
@@ -48,7 +48,10 @@ if hasattr(os, "register_at_fork"):
 
 
 class AskedLoop:
-    """Adapts a loop whose `is_running` is not sufficient. A simulated loop runs some code as if in another thread."""
+    """Wraps an event loop whose `is_running` does not show whether the current code is running on that loop.
+
+    This is needed for a simulated loop, which runs some code as if it were in another thread.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -60,5 +63,8 @@ class AskedLoop:
 
 
 def telling(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | AskedLoop:
-    """Return the loop or an adapter, whose `is_running` shows whether code in the loop's thread is running on it."""
+    """Return an object whose `is_running` reports whether code in the loop's thread is running on the loop.
+
+    The object is either the loop itself or an `AskedLoop`.
+    """
     return loop if type(loop).__module__.partition(".")[0] in _PLAIN else AskedLoop(loop)

@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Carrier(asyncio.Task[None]):
-    """The task that a handler sees as its current task.
+    """A reusable task that runs handlers. `asyncio.current_task()` returns this task inside a handler.
 
     Operations whose effect would outlast the handler mark the task as used, so that it is not reused.
     """
@@ -44,7 +44,7 @@ class Carrier(asyncio.Task[None]):
 
 
 def make_carrier(relay: Any, loop: asyncio.AbstractEventLoop, path: str) -> Carrier:
-    """Create a task that waits for a handler of the method at `path`."""
+    """Create a reusable task for running handlers of the method at `path`."""
     if sys.version_info >= (3, 12):
         carrier = Carrier(relay, loop=loop, name=path, eager_start=True)
     else:

@@ -40,13 +40,15 @@ The check is needed because an editable installation keeps a core that was built
 def _compiled(name: str = "compiled") -> Any:
     wanted = os.environ.get("RPCFW_CORE", "")
     if wanted not in ("", "plain", "compiled"):
-        raise ImportError(f"RPCFW_CORE={wanted!r} in the environment: write plain or compiled")
+        raise ImportError(
+            f"RPCFW_CORE={wanted!r} is not valid: set the environment variable to plain or compiled"
+        )
     if wanted == "plain":
         return None
     try:
         module = importlib.import_module(f"rpcfw._core.speedups.{name}")
         if name == "compiled" and getattr(module, "ABI_VERSION", 0) != _ABI_VERSION:
-            raise ImportError("it was built from another version: reinstall rpcfw")
+            raise ImportError("the compiled core was built from another version: reinstall rpcfw")
         return module
     # A newer asyncio may lack the internals that the core uses.
     except (ImportError, AttributeError) as error:

@@ -41,7 +41,7 @@ class OnFrames(Protocol):
 
 
 class Counts:
-    """Handler counters: the number running, the number finished, and the concurrency limit."""
+    """Tracks the number of running and finished handlers, and holds the concurrency limit."""
 
     __slots__ = ("max_running", "running", "served")
 
@@ -67,7 +67,7 @@ class CallCounts:
     reply_bytes: int
 
     def replied(self, took_s: float, size: int, /) -> bool:
-        """Count a result of this size. Returns False if the call was not quick: only its size is counted then."""
+        """Count a successful call and the size of its result. For a slow call, count only the size and return False."""
         self.reply_bytes += size
         if took_s > self.quick_limit_s:
             return False
@@ -131,7 +131,7 @@ class Splitter:
         return frames
 
     def _greet(self, data: bytes) -> None:
-        """Check the peer's first bytes."""
+        """Validate the first bytes that the peer sends on a new connection."""
         raise NotImplementedError
 
     def _too_long(self, length: int) -> None:
@@ -148,10 +148,10 @@ class Splitter:
 
 
 class PollPause:
-    """The part of a `BusyPoller` that each read and write checks while polling is paused.
+    """The state of a `BusyPoller` that is checked on every read and write while polling is paused.
 
     Attributes:
-        left: the number of writes until polling is considered again.
+        left: the number of writes remaining before the poller checks whether to resume polling.
     """
 
     __slots__ = ("left",)
@@ -297,7 +297,7 @@ class PendingDeposits:
     """The part of a `RetryBudget` that every call updates. It is separate so that the compiled core can update it.
 
     Attributes:
-        untold: the number of calls that have not been deposited yet.
+        untold: the number of calls that have not been credited to the retry budget yet.
     """
 
     __slots__ = ("untold",)
@@ -309,7 +309,7 @@ class Pool:
     """The part of a `Channel` that the compiled core reads.
 
     Attributes:
-        sole: the only connection if the pool size is 1, while it accepts calls.
+        sole: the pool's only connection. Set only if the pool size is 1 and the connection accepts calls.
     """
 
     __slots__ = ("sole",)
@@ -394,7 +394,7 @@ class Caller:
 
 
 def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, Any]]:
-    """Return the ``__getstate__`` value of an object: its dict and its slots. `plain` is its pure Python base class."""
+    """Return an object's `__dict__` and slots for ``__getstate__``. `plain` is the object's pure Python base class."""
     cls: Any = type(thing)
     slots = {name: getattr(thing, name) for name in _slots(cls, plain) if hasattr(thing, name)}
     return getattr(thing, "__dict__", None), slots

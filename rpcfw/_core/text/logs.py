@@ -37,7 +37,7 @@ def _escape(record: logging.LogRecord) -> bool:
 
 
 def _needs_escaping(error: BaseException) -> bool:
-    """Return whether an exception, or one that is printed with it, has line breaks or control characters."""
+    """Return whether the text of an exception, or of a related exception, has line breaks or control characters."""
     pending: list[BaseException | None] = [error]
     visited: set[int] = set()
     while pending:

@@ -23,7 +23,7 @@ def pem_text(data: bytes) -> str:
 
 @contextlib.contextmanager
 def for_openssl(path: Path | str) -> Iterator[str]:
-    """Yield the path of the file itself if OpenSSL can read it, and otherwise that of a temporary decoded copy.
+    """Yield a path from which OpenSSL can read a PEM file: the original path, or that of a temporary decoded copy.
 
     On Linux the copy is in memory, so that a private key is not written to disk.
     """

@@ -55,7 +55,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     ),
     (lambda: connect(middleware=[AdaptiveLimit]), "is a class: write AdaptiveLimit()"),
     (lambda: connect(middleware=["retry"]), "middleware[0]='retry' is not a function that takes a handler"),
-    (lambda: connect(middleware=[_wraps]), "is a coroutine function: write a plain one"),
+    (lambda: connect(middleware=[_wraps]), "is a coroutine function: use a regular function"),
     (lambda: server(middleware=AdaptiveLimit()), "is not a list: write middleware=[AdaptiveLimit(...)]"),
     (lambda: server(middleware=[RateLimit]), "is a class: write RateLimit(rate_per_s)"),
     # options

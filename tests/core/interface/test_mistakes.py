@@ -35,8 +35,8 @@ MISTAKES = {
         class Shop:
             async def get(self, *ids: int) -> Order: ...
         """,
-        "Shop.get, parameter 'ids': *ids cannot be serialized: each argument has a name and a type; take one "
-        "list[...]",
+        "Shop.get, parameter 'ids': *ids cannot be serialized: each argument needs a name and a type; "
+        "use a single list[...] parameter",
     ),
     "a parameter with two stars": (
         """
@@ -44,8 +44,8 @@ MISTAKES = {
         class Shop:
             async def get(self, **ids: int) -> Order: ...
         """,
-        "Shop.get, parameter 'ids': **ids cannot be serialized: each argument has a name and a type; take one "
-        "dict[str, ...]",
+        "Shop.get, parameter 'ids': **ids cannot be serialized: each argument needs a name and a type; "
+        "use a single dict[str, ...] parameter",
     ),
     "no self": (
         """
@@ -86,7 +86,7 @@ MISTAKES = {
             @method(name="get")
             async def fetch(self) -> None: ...
         """,
-        "Shop.fetch: the name 'get' is already used by get; rename one with name=",
+        "Shop.fetch: the name 'get' is already used by get; rename one method with name=",
     ),
     "a method's name that is no identifier": (
         """
@@ -398,7 +398,7 @@ MISTAKES = {
         class Shop:
             async def watch(self, items: AsyncGenerator[int, None]) -> int: ...
         """,
-        "Shop.watch, parameter 'items': a stream of arguments is an AsyncIterator; write AsyncIterator[...]",
+        "Shop.watch, parameter 'items': a stream parameter must be an AsyncIterator; write AsyncIterator[...]",
     ),
     "a generator that is sent into": (
         """
@@ -407,7 +407,7 @@ MISTAKES = {
             async def watch(self) -> AsyncGenerator[int, str]:
                 yield 1
         """,
-        "Shop.watch: nothing can be sent into a remote AsyncGenerator[int, str]; write AsyncIterator[...]",
+        "Shop.watch: a remote AsyncGenerator[int, str] cannot receive values from asend(); write AsyncIterator[...]",
     ),
     "a plain def that takes a stream": (
         """
@@ -433,7 +433,7 @@ MISTAKES = {
             @method(oneway=True)
             async def watch(self) -> int: ...
         """,
-        "Shop.watch: a one-way call has no reply, but this returns int; write `-> None`",
+        "Shop.watch: a one-way call has no reply, but this method returns int; write `-> None`",
     ),
     "a one-way stream": (
         """
@@ -442,8 +442,7 @@ MISTAKES = {
             @method(oneway=True)
             def watch(self) -> AsyncIterator[int]: ...
         """,
-        "Shop.watch: a one-way call has no reply and no stream, but this is server stream; remove "
-        "oneway=True",
+        "Shop.watch: a one-way method must be unary, but this is a server stream method; remove oneway=True",
     ),
     "a one-way call that raises": (
         """

@@ -22,7 +22,9 @@ def test_the_environment_asks_for_the_plain_core(monkeypatch: pytest.MonkeyPatch
 
 def test_another_word_is_refused_with_what_to_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCFW_CORE", "quick")
-    with pytest.raises(ImportError, match="RPCFW_CORE='quick' in the environment: write plain or compiled"):
+    with pytest.raises(
+        ImportError, match="RPCFW_CORE='quick' is not valid: set the environment variable to plain"
+    ):
         choice._compiled()
 
 

@@ -22,7 +22,7 @@ Make = Callable[[Any], Projection]
 
 
 def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Complete the projection of lists, sets, and tuples of any length."""
+    """Initialize the projection of a list, a set or a variable-length tuple."""
     made.form = "array"
     look: Look | None = None
     made.reduce = _items_of
@@ -59,7 +59,7 @@ def _look_at_items(item: Projection) -> Look:
 
 
 def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Complete the projection of tuples with a fixed length."""
+    """Initialize the projection of a fixed-length tuple."""
     made.form = "array"
     parts = [(place, of(part)) for place, part in enumerate(arguments) if holds_messages(part)]
 
@@ -77,7 +77,7 @@ def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Complete the projection of dicts."""
+    """Initialize the projection of a dict."""
     made.form = "map"
     look: Look | None = None
     made.reduce = _map_of

@@ -29,7 +29,7 @@ def projection_of(declared: Any) -> Projection:
 
 
 class _Maker:
-    """Builds projections. Other threads see them only once they are complete."""
+    """Builds projections. A projection is not visible to other threads until it is complete."""
 
     def __init__(self) -> None:
         self.made: dict[Any, Projection] = {}

@@ -1,4 +1,4 @@
-"""The projection of a declared type: which values can be encoded directly, and how all others are reduced."""
+"""`Projection`, which decides whether a value can be encoded directly or needs its undeclared fields removed."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class Projection:
     """Determines how values of one declared type are sent.
 
     Attributes:
-        looks: Maps each class that can be encoded directly to a check that must pass first, or to None.
+        looks: The classes that can be encoded directly. Each maps to a check that the value must pass, or to None.
         reduce: Converts any other value to built-in types that match the declaration. Raises PlacedError.
         form: The kind of value on the wire, used for unions.
-        items: The class of a list's items, if that is the only check that the list needs.
-        rows: For a class with one such list, the list's getter and the class of its items.
+        items: For a list that only needs the class of its items checked, the expected class.
+        rows: For a class with a single list of that kind, the list's getter and the class of its items.
         constants: The fields with a fixed set of values, which distinguish the members of a union.
         names: The field names of a message class.
         is_encoded: Whether pydantic converts all values, including scalars.
@@ -72,14 +72,14 @@ class Projection:
 
 
 class Everything(dict[type, Any]):
-    """The checks of a type that allows any value."""
+    """The table of checks for a type that accepts any value. No class needs a check."""
 
     def get(self, key: type, default: Any = None) -> None:
         """Return None, because no class needs a check."""
 
 
 def refuse(value: Any) -> bool:
-    """Return False. This is the check for undeclared classes."""
+    """Return False. Used as the check for undeclared classes, which can never be encoded directly."""
     return False
 
 
@@ -98,7 +98,7 @@ def holds_messages(declared: Any) -> bool:
 
 
 def reduced(part: Projection, value: Any, step: str = "") -> Any:
-    """Reduce a value to its declared type. Scalars are returned unchanged, for the receiver to validate.
+    """Remove the undeclared fields from a value. Scalars are returned unchanged, for the receiver to validate.
 
     Args:
         part: The projection of the type.

@@ -26,7 +26,7 @@ from rpcfw._core.codec.unset import with_marks
 
 
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
-    """Complete the projection of a message class.
+    """Initialize the projection of a message class.
 
     The checks are set first, as a field may refer to the class itself.
     """
@@ -72,7 +72,7 @@ def _look_at_entries(names: frozenset[str], parts: Sequence[Part]) -> Look:
 
 
 def _aliases_of(model: Any) -> dict[str, str]:
-    """Return the names of a model's fields by their validation aliases."""
+    """Return a mapping from the validation aliases of a model's fields to the field names."""
     return {
         alias: name
         for name, info in model.model_fields.items()
@@ -82,7 +82,7 @@ def _aliases_of(model: Any) -> dict[str, str]:
 
 
 class _Record:
-    """Reduces an object to the fields of the declared message class."""
+    """Extracts the fields of the declared message class from an object."""
 
     __slots__ = (
         "_aliases",
@@ -149,16 +149,16 @@ class _Record:
         return with_marks(value, given)
 
     def _with_names(self, value: Mapping[Any, Any]) -> dict[Any, Any]:
-        """Return a mapping with the aliases of fields replaced by their names, unless it has these names too."""
+        """Return a copy of a mapping with alias keys renamed to field names, unless the field name is already a key."""
         renamed = {alias: name for alias, name in self._aliases.items() if name not in value}
         return {renamed.get(key, key): part for key, part in value.items()}
 
     def _has_fields(self, value: Any) -> bool:
-        """Return whether a value is an object of another message class that has all fields under their own names."""
+        """Return whether a value is an instance of a message class and has an attribute for every declared field."""
         return bool(sort_of(type(value))) and all(hasattr(value, field.attribute) for field in self._fields)
 
     def _from_attributes(self, value: Any) -> Any:
-        """Return a model with the attributes of an object, such as an ORM row."""
+        """Build a model from the attributes of an object, such as an ORM row."""
         from pydantic import ValidationError
 
         try:

@@ -1,4 +1,4 @@
-"""Projections of unions. A value is reduced by the projection of the member that it belongs to."""
+"""Projections of unions. Each value is handled by the projection of the matching union member."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rpcfw._core.codec.structure import sort_of
 
 
 def fill_union(made: Projection, members: Sequence[Projection]) -> None:
-    """Complete the projection of a union from those of its members."""
+    """Initialize the projection of a union from the projections of its members."""
     if any(member.is_open for member in members):  # such as Any | None
         made.looks = Everything()
         return
@@ -43,9 +43,10 @@ def _is_single(value: Any) -> bool:
 
 
 def _member_for(value: Any, members: Sequence[Projection]) -> Projection:
-    """Return the union member for a mapping or an object of another class, using constant fields if possible.
+    """Return the union member that matches a mapping or an object of an undeclared class.
 
-    A mapping can omit fields that have defaults. In that case, choose the member that has the most of its keys.
+    Constant fields are used to choose the member if possible. A mapping can omit fields that have defaults, in which
+    case the member that shares the most keys with the mapping is chosen.
     """
     maps = [member for member in members if member.form == "map"]
     is_map = isinstance(value, Mapping)

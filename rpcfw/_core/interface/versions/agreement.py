@@ -74,7 +74,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
 
 
 class _Refusals:
-    """Collects the values that a reader rejects in a writer's messages, without duplicates."""
+    """Collects the values that one side may send and the other side rejects, without duplicates."""
 
     def __init__(self, writer: str, reader: str) -> None:
         self._writer, self._reader = writer, reader

@@ -61,7 +61,7 @@ class Comparison:
             old: The type in the old version.
             new: The type in the new version.
             path: The location of the declaration.
-            none_suffices: Whether messages are still useful if None is the only value that can be read.
+            none_suffices: Whether messages remain usable if None is the only value that the receiver can decode.
         """
         found = _Differences()
         self._types(old, new, path, found, none_suffices=none_suffices)
@@ -168,7 +168,7 @@ class Comparison:
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
 
     def _pair_relatives(self, before: dict[Any, Schema], after: dict[Any, Schema]) -> None:
-        """Pair up union members whose key has changed, such as int and float, or a class with a new tag."""
+        """Match old and new union members whose key changed, such as `int` to `float` or a class with a new tag."""
         gone, come = (
             [key for key in one if key not in other] for one, other in ((before, after), (after, before))
         )
@@ -239,7 +239,7 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 def _tags(old: Schema, new: Schema) -> Drift | None:
     """Return the difference between the tags of two classes outside a union, or None.
 
-    A map can be read without a tag, and with an unknown one.
+    A class that is sent as a map can still be decoded if the tag field is missing or unexpected.
     """
     tags: list[Any] = [old.get("tag"), new.get("tag")]
     if tags[0] == tags[1]:

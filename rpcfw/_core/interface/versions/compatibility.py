@@ -29,7 +29,7 @@ class Change:
         kind: A short label for the change, such as "parameter added".
         breaking: Whether existing messages fail between old and new peers.
         message: A description of the change, including its path, its effect and a fix.
-        warning: Whether other data can be lost or rejected, such as a value that only the new version knows.
+        warning: Whether some data may be lost or rejected, such as a value that exists only in the new version.
     """
 
     path: str
@@ -69,7 +69,7 @@ def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
 
 
 def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
-    """Convert drifts to changes, without duplicates, and name the methods that are affected."""
+    """Convert `Drift` objects to `Change` objects, removing duplicates and naming the affected methods."""
     users: dict[Drift, dict[str, None]] = {}
     for user, drift in found:
         users.setdefault(drift, {})[user] = None

@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 
 class Fit(enum.IntEnum):
-    """How many of a writer's possible values a reader can decode."""
+    """Whether a receiver can decode all, some or none of the values that a sender may send."""
 
     NONE = 0
     SOME = 1
@@ -25,8 +25,8 @@ class Effect:
     """The effect of a change on messages in one direction.
 
     Attributes:
-        fit: How many of the messages can be read.
-        text: The reason why some cannot be read, with ``{writer}`` and ``{reader}`` placeholders.
+        fit: Whether all, some or none of the messages can be decoded.
+        text: The reason why decoding fails, with ``{writer}`` and ``{reader}`` placeholders.
         value: The rejected value as it appears in error messages, if it is a single value.
     """
 

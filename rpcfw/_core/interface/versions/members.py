@@ -20,12 +20,12 @@ SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Owner:
-    """The method or class that the compared members belong to.
+    """Describes the method whose parameters, or the class whose fields, are being compared between two versions.
 
     Attributes:
-        path: Its name, used as a prefix for member names.
-        noun: The word to use for a member in messages.
-        closed: Whether the old and the new version reject unknown members.
+        path: The name of the method or class, used as a prefix for parameter and field names.
+        noun: The word to use in messages, either "parameter" or "field".
+        closed: Two flags, for the old and the new version. Each is True if that version rejects unknown fields.
     """
 
     path: str
@@ -34,7 +34,7 @@ class Owner:
 
 
 def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
-    """Match members by name."""
+    """Match the fields or parameters of two versions by name."""
     before, after = ({member["name"]: member for member in members} for members in (old, new))
     return (
         [(member, after[name]) for name, member in before.items() if name in after],
@@ -44,7 +44,7 @@ def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
 
 
 def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
-    """Match members by position."""
+    """Match the fields of two versions by position."""
     count = min(len(old), len(new))
     return list(zip(old, new, strict=False)), [*old[count:]], [*new[count:]]
 
@@ -52,7 +52,10 @@ def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
 def drifts_of_members(
     members: SortedOut, owner: Owner, definitions: tuple[Definitions, Definitions]
 ) -> Iterator[Drift]:
-    """Yield the added and removed members, and changed defaults. Types are not compared."""
+    """Yield a `Drift` for each field or parameter that was added, removed or had its default changed.
+
+    Types are not compared.
+    """
     both, gone, come = members
     renamed = _renamed(gone, come, definitions)
     names_before = {new: old for old, new in renamed.items()}
@@ -90,7 +93,7 @@ def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: S
 def _renamed(
     gone: Sequence[Schema], come: Sequence[Schema], definitions: tuple[Definitions, Definitions]
 ) -> dict[str, str]:
-    """Guess which members were renamed, by pairing removed and added members of the same type."""
+    """Guess which fields or parameters were renamed, by pairing removed and added ones that have the same type."""
     candidates: dict[str, list[str]] = {}
     for member in reversed(come):
         candidates.setdefault(spell(member["type"], definitions[1]), []).append(member["name"])

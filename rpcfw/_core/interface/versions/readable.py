@@ -21,10 +21,10 @@ _ARRAYS: Final = ("array", "set", "tuple")
 
 
 def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
-    """Return how many of a writer's values a reader accepts, for two types of different kinds.
+    """Return whether a receiver accepts all, some or none of a sender's values, for types of different kinds.
 
-    The contents of containers are not compared: a dict may have the fields of a class, and a list the length of a
-    tuple.
+    The contents of containers are not compared. For example, a dict might have the keys that a class requires, and a
+    list might have the length that a tuple requires.
     """
     if reader["kind"] == "any":
         return Fit.ALL
