@@ -53,7 +53,7 @@ class Access:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The unvalidated option values. Call `access` to validate them."""
+    """The connection options as given on the command line. Call `access` to validate them."""
 
     endpoint: str | None = None
     registry: str | None = None
@@ -96,7 +96,7 @@ class ServerOptions:
 
 
 def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
-    """Split a command's arguments into the optional leading URL and the rest."""
+    """Return the URL at the start of a command's arguments, if there is one, and the remaining arguments."""
     given = [word for word in words if word is not None]
     if given and (_URL.match(given[0]) or _HOST_AND_PORT.fullmatch(given[0])):
         return given[0], given[1:]

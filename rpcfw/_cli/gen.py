@@ -26,7 +26,7 @@ def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> N
 
 
 def check_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
-    """Compare the files on disk with what would be generated. Exits with `Exit.DIFFERS` if any is stale."""
+    """Check that the generated files are up to date. Exits with `Exit.DIFFERS` if any file is out of date."""
     found = stale(generate(target, output, width=width))
     if as_json:
         put(to_json([{"path": str(file.path), "reason": file.reason, "diff": file.diff} for file in found]))
@@ -41,12 +41,12 @@ def check_files(target: str, output: Path, *, width: int, as_json: bool) -> None
 
 
 def print_schema(target: str) -> None:
-    """Print the schemas of a target. `rpcfw check` accepts them in place of the code."""
+    """Print the schemas of the target's interfaces. `rpcfw check` accepts this output instead of source code."""
     put_text(to_json(document_of(schemas_of(target)), indent=2))
 
 
 def check_versions(old: str, new: str, *, as_json: bool) -> None:
-    """Print the changes between two versions. Exits with `Exit.DIFFERS` if one of them breaks compatibility."""
+    """Print the changes between two interface versions. Exits with `Exit.DIFFERS` if there is a breaking change."""
     report = check(old, new)
     if as_json:
         put(to_json(report.document()))

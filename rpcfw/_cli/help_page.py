@@ -1,7 +1,7 @@
 """Help pages and usage errors that fit any terminal width without truncating option names or examples.
 
-Typer's default layout truncates text that does not fit. This one moves an option's description below its name in a
-narrow terminal.
+Typer's default layout truncates text that does not fit. In a narrow terminal, this module's layout moves an option's
+description below its name instead.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def _page(command: Any, ctx: Any) -> Iterator[str]:
 
 
 def _paragraphs(text: str, width: int) -> Iterator[str]:
-    """Wrap paragraphs. Indented lines, such as examples, stay as they are, so that they can be copied."""
+    """Word-wrap help text. Indented lines, such as examples, are left unchanged so that they can be copied."""
     for paragraph in textwrap.dedent(text).strip().split("\n\n") if text else ():
         yield ""
         flowing: list[str] = []

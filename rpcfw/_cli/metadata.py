@@ -25,7 +25,7 @@ _SHOWN = 8
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TypedMetadata:
-    """Parsed metadata and the options that reproduce it.
+    """Call metadata parsed from the command line, together with the equivalent command line options.
 
     Attributes:
         values: The values by lowercase name.
@@ -65,7 +65,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
 
 
 def _token(file: Path | None) -> tuple[dict[str, str], list[str]]:
-    """Read the bearer token from a file or the environment, and return it as metadata and as options."""
+    """Read the bearer token from a file or the environment. Return its metadata and the matching command options."""
     if file is None:
         token, where, options = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE, list[str]()
         if not token.strip():

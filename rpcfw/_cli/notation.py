@@ -36,7 +36,7 @@ def signature(method: Schema, definitions: Mapping[str, Schema]) -> str:
 def parameters_of(
     method: Schema, definitions: Mapping[str, Schema], *, constraints: bool = False
 ) -> list[str]:
-    """Write each parameter as in a signature: ``limit: int = 100``."""
+    """Format each parameter in Python syntax, such as ``limit: int = 100``."""
     found = []
     for parameter in method["parameters"]:
         declared = spell(parameter["type"], definitions, constraints=constraints)
@@ -46,7 +46,7 @@ def parameters_of(
 
 
 def remarks(method: Schema) -> list[str]:
-    """List the options that a signature does not show: ``raises OutOfStock``, ``idempotent``."""
+    """List the method options that a signature does not show, such as ``raises OutOfStock`` or ``idempotent``."""
     errors = ", ".join(error["name"] for error in method["raises"])
     found = [f"raises {errors}"] if errors else []
     found += ["idempotent"] if method["idempotent"] else []
@@ -56,13 +56,13 @@ def remarks(method: Schema) -> list[str]:
 
 
 def _marker(marker: Mapping[str, Any]) -> str:
-    """Write a marker as in source, without unset fields: ``access(roles=['admin'])``."""
+    """Format a marker in Python syntax, such as ``access(roles=['admin'])``. Unset fields are omitted."""
     values = ", ".join(f"{name}={value!r}" for name, value in marker["values"].items() if value)
     return f"{marker['name']}({values})" if values else str(marker["name"])
 
 
 def messages(schema: Schema, methods: Mapping[str, Schema]) -> list[str]:
-    """Format the types that the methods use as classes, in order of first use."""
+    """Format a class definition for each type that the methods use, in order of first use."""
     return list(_Messages(schema["definitions"]).of_all(methods.values()))
 
 
@@ -93,7 +93,7 @@ def _default(named: Schema) -> str:
 
 
 class _Messages:
-    """Collects all types that some methods use."""
+    """Collects the types used by a set of methods."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions

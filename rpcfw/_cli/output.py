@@ -135,7 +135,7 @@ def put_text(text: str) -> None:
 
 
 def put_content(text: str) -> None:
-    """Print a text result. It is sanitized for a terminal, but written unchanged to a file or pipe."""
+    """Print a text result. The text is sanitized if stdout is a terminal, and written unchanged otherwise."""
     _write(as_text(text) if sys.stdout.isatty() else text)
 
 
@@ -170,7 +170,7 @@ def put_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format rows as `put_table` prints them."""
+    """Format rows as the lines of a table, in the same layout as `put_table`."""
     from rich.console import Console
 
     console = Console(width=None if sys.stdout.isatty() else 1_000, highlight=False)

@@ -40,7 +40,7 @@ class ProgressLine:
         return True
 
     def show(self, line: str) -> None:
-        """Replace the line that was shown before."""
+        """Show a new progress line in place of the previous line."""
         line = as_line(line)
         if self._terminal:
             print(f"\r{line:<{self._shown}}", end="", file=sys.stderr, flush=True)

@@ -39,7 +39,10 @@ _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
 
 
 async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
-    """Run `detect_protocol` alongside a connection attempt. Return an empty string as soon as the attempt succeeds."""
+    """Run `detect_protocol` during a connection attempt and return its result.
+
+    If the connection succeeds first, return an empty string.
+    """
     detecting = asyncio.ensure_future(detect_protocol(endpoint))
     try:
         await asyncio.wait([connecting, detecting], return_when=asyncio.FIRST_COMPLETED)
@@ -50,7 +53,10 @@ async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) ->
 
 
 async def detect_protocol(endpoint: Endpoint) -> str:
-    """Return a message that names the server's protocol and suggests a fix, or an empty string if it is unknown."""
+    """Return a message that names the server's protocol and suggests a fix.
+
+    Returns an empty string if the protocol cannot be identified.
+    """
     if endpoint.scheme not in ("tcp", "tls", "unix"):
         return ""
     asking = [

@@ -35,7 +35,7 @@ def sample_arguments(method: Schema, definitions: Mapping[str, Schema]) -> list[
 
 
 def simplest_method(schema: Schema) -> Schema:
-    """Choose the method that is easiest to call: without a stream, with few arguments and short values."""
+    """Choose the method for an example call, preferring methods with no stream, few arguments and short values."""
 
     def effort(method: Schema) -> tuple[bool, int, int]:
         needed = [p for p in method["parameters"] if p["required"]]
@@ -47,7 +47,7 @@ def simplest_method(schema: Schema) -> Schema:
 
 
 def _typed(value: Any) -> str:
-    """Write a value as it follows ``key=`` on a command line."""
+    """Format a value for use in a ``key=value`` command line argument."""
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return text if text == "..." else shlex.quote(text)
 

@@ -23,7 +23,7 @@ _PROGRESS_INTERVAL_S = 0.1
 def play_many(
     target: str, seeds: range, *, jobs: int | None, as_json: bool, limit_s: float | None = None
 ) -> None:
-    """Run seeds in several processes and print a summary. Exits with `Exit.FAILED` if any seed fails.
+    """Run a scenario's seeds in parallel and print a summary. Exits with `Exit.FAILED` if any seed fails.
 
     A seed fails if it takes longer than `limit_s` of real time.
     """
@@ -67,7 +67,7 @@ def play_many(
 
 
 def replay(target: str, seed: int, *, whole: bool, page: Path | None, as_json: bool) -> None:
-    """Run one seed in this process and print the result. Exits with `Exit.FAILED` if it fails."""
+    """Run a scenario with one seed in this process and print the result. Exits with `Exit.FAILED` if the run fails."""
     try:
         scenario = find(target)
     except ScenarioError as error:
@@ -122,7 +122,7 @@ def _duration(seconds: float) -> str:
 
 
 class _Progress:
-    """The progress of a run with many seeds."""
+    """Displays progress while a scenario runs with many seeds."""
 
     def __init__(self, total: int, began_s: float, clock: Callable[[], float] = time.monotonic) -> None:
         self.done = 0

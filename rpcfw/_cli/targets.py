@@ -105,7 +105,7 @@ class TargetServers:
     async def split(self, name: str) -> tuple[str, str | None]:
         """Split ``shop.Orders``, ``shop.Orders.get`` or ``shop.Orders/get`` into service and method.
 
-        Raises CommandError if there is no such service; the message names those that exist.
+        Raises CommandError if the service does not exist. The error message lists the available services.
         """
         try:
             known = await self._names(_candidates(name))
@@ -178,12 +178,12 @@ class TargetServers:
             with contextlib.suppress(_NoServerError):
                 async with self._servers(candidate) as client:
                     return {service.name: service.methods for service in await self._services_at(client)}
-        raise _NoServerError(f"{self.where} has no server of {' or '.join(candidates)}")
+        raise _NoServerError(f"{self.where} has no server for {' or '.join(candidates)}")
 
     async def _greet(self, channel: Channel) -> None:
         """Connect, and fail early if the server speaks another protocol.
 
-        If the server is only slow, this returns and the calls wait for the connection.
+        If the server is merely slow to respond, this method returns and later calls wait for the connection.
         """
         connecting = asyncio.ensure_future(channel.connected())
         try:
@@ -214,12 +214,12 @@ class TargetServers:
 
     @contextlib.asynccontextmanager
     async def _servers(self, service: str) -> AsyncIterator[rpcfw.Client]:
-        """Open a client to the servers of one service, for fetching its description."""
+        """Open a client that is used to fetch a service's description from the servers that provide the service."""
         assert self.registry is not None
         found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
         endpoints = sorted((registration.endpoint for registration in found), key=str)[:_ASKED]
         if not endpoints:
-            raise _NoServerError(f"{self.where} lists no server of {service}")
+            raise _NoServerError(f"{self.where} lists no server for {service}")
         async with rpcfw.connect(
             *endpoints, timeout_s=self._timeout_s, transports=self._transports
         ) as client:
@@ -227,7 +227,7 @@ class TargetServers:
 
 
 def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequence[str]]) -> str:
-    """Suggest services for an unknown name: those with a similar name, or those that have a method of this name."""
+    """Suggest alternatives to an unknown service name: similarly named services, or services with such a method."""
     having = [
         f"{name}.{method or service}" for name, methods in known.items() if (method or service) in methods
     ]
@@ -246,8 +246,8 @@ def transports_of(
 ) -> dict[str, Transport] | None:
     """Return transports that use the given TLS files, or None if no file is given.
 
-    If `url` is a ``tls://`` endpoint, missing files are taken from it. Raises CommandError if a file is invalid or the
-    files do not match.
+    If `url` is a ``tls://`` endpoint, its parameters supply any files that were not given. Raises CommandError if a
+    file is invalid or the files do not match.
     """
     if ca is None and cert is None and key is None:
         return None

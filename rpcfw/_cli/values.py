@@ -31,11 +31,11 @@ _AS_IN_SCHEMA = ("str", "enum", "decimal", "uuid", "date", "time", "datetime")
 
 
 class ValueProblem(ValueError):
-    """A value does not match its declared type. The message gives its path and the expected format."""
+    """Raised if a value does not match its declared type. The message includes the value's path and expected format."""
 
 
 class _Literal(float):
-    """A JSON number with a fraction or an exponent. It keeps its text, since a `Decimal` needs all digits."""
+    """A JSON number with a fraction or an exponent. The original text is kept for exact `Decimal` conversion."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -152,7 +152,7 @@ class ValueReader:
         return _untyped(value, path)
 
     def _in_order(self, read: Mapping[str, Any], definition: Schema, path: str) -> list[Any]:
-        """Return the fields of an array-like class by position. Gaps before a given field are filled with defaults."""
+        """Return the field values of an array-like class as a list. Skipped fields are filled with their defaults."""
         fields = [*definition["fields"]]
         while fields and fields[-1]["name"] not in read and not fields[-1]["required"]:
             fields.pop()
@@ -202,7 +202,7 @@ class ValueReader:
         return members[0] if members else None
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
-        """Return whether the discriminator of a value allows this member. Members without one are always allowed."""
+        """Return whether a value's discriminator matches a union member. Members with no discriminator always match."""
         tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True
@@ -261,7 +261,7 @@ class ValueReader:
             return base64.b64decode(text.removeprefix(BASE64), validate=True)
         except (binascii.Error, ValueError) as error:
             raise ValueProblem(
-                f"{path}: {text[:40]!r} is not base64 ({error}); text without {BASE64!r} is sent as it is"
+                f"{path}: {text[:40]!r} is not base64 ({error}); text without {BASE64!r} is sent unchanged"
             ) from None
 
     def _parsed_file(self, text: str, path: str) -> Any:
@@ -292,7 +292,7 @@ class ValueReader:
 
 
 def jsonable(value: Any) -> Any:
-    """Convert a received value for JSON: bytes to ``base64:...``, times to ISO 8601, keys to text."""
+    """Make a reply JSON-compatible. Bytes become ``base64:...``, times become ISO 8601, and keys become strings."""
     if isinstance(value, dict):
         named = {key if isinstance(key, str) else str(jsonable(key)): item for key, item in value.items()}
         if len(named) < len(value):  # keys such as 1 and "1" would overwrite each other
@@ -319,7 +319,7 @@ def _float(text: str, path: str) -> float:
 
 
 def _is_rounded(number: float) -> bool:
-    """Return whether a JSON number has more digits than its float shows."""
+    """Return whether converting a JSON number to a float loses digits."""
     if not isinstance(number, _Literal):
         return False
     try:
@@ -329,7 +329,7 @@ def _is_rounded(number: float) -> bool:
 
 
 def _duration(text: str, path: str) -> str:
-    """Convert seconds to ISO 8601, which has its sign in front and no exponent."""
+    """Convert a number of seconds to an ISO 8601 duration, with a leading sign and no exponent."""
     seconds = decimal.Decimal(text if _float(text, path) else 0)
     return f"{'-' if seconds.is_signed() else ''}PT{seconds.copy_abs():f}S"
 
@@ -342,7 +342,7 @@ _FROM_NUMBER: Mapping[str, Callable[[str, str], Any]] = {
 
 
 def _untyped(value: Any, path: str) -> Any:
-    """Return a parsed JSON value with ordinary floats."""
+    """Replace each `_Literal` number in a parsed JSON value with a built-in float."""
     if isinstance(value, dict):
         return {key: _untyped(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, list):
@@ -380,7 +380,7 @@ def _has_parts(schema: Schema) -> bool:
 
 
 def content_of(text: str, path: str) -> bytes:
-    """Read the file that ``@FILE`` names."""
+    """Return the contents of the file given in an ``@FILE`` argument."""
     try:
         return Path(text[1:]).expanduser().read_bytes()
     except OSError as error:

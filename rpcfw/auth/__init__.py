@@ -44,5 +44,5 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name not in ("jwt", "cryptography"):
             raise
-        raise ImportError("JSON Web Tokens need PyJWT: pip  install 'rpcfw[jwt]'", name="jwt") from error
+        raise ImportError("JSON Web Tokens require PyJWT: pip install 'rpcfw[jwt]'", name="jwt") from error
     return JwtTokens

@@ -36,7 +36,8 @@ _UNARY = CallKind.UNARY
 class Token:
     """A bearer token and its lifetime.
 
-    Return this from a token function if the token does not state its own expiry, as a JSON Web Token does.
+    Return a `Token` from your token function to specify when the token expires. JSON Web Tokens do not need this,
+    because they contain their expiry time.
 
     Attributes:
         value: The token string.
@@ -165,7 +166,7 @@ class BearerToken:
         return self._value != refused
 
     def _stream_ended(self, sent: str, error: BaseException | None) -> None:
-        """Make the next call fetch a new token if a stream failed because its token was rejected."""
+        """If a stream failed because its token was rejected, make the next call fetch a new token."""
         if not _is_refused(error):
             return
         now = asyncio.get_running_loop().time()
@@ -219,7 +220,7 @@ def _parse_token_file(data: bytes) -> str:
 
 
 def _lifetime_s(token: Token, now: float) -> float:
-    """Return the number of seconds for which a newly fetched token is used. Raises ValueError."""
+    """Return how many seconds to use a newly fetched token. Raises ValueError if its lifetime is invalid."""
     try:
         lifetime_s = float(token.expires_in_s)  # some issuers send `expires_in` as a string
     except (TypeError, ValueError):

@@ -38,7 +38,7 @@ class ClientCertificates:
             self._roles[name] = frozenset(given)
 
     def __call__(self, call: Call) -> Principal | None:
-        """Return the caller named in the client certificate, or None if there is none or the call has a token."""
+        """Identify the caller by its client certificate. Returns None if the call has a token or no certificate."""
         certificate = call.server_context.certificate if call.server_context is not None else None
         if not certificate or "authorization" in call.metadata:
             return None

@@ -49,7 +49,7 @@ def bearer_token(call: Call) -> str | None:
 
 
 def credentials_of(call: Call) -> Credentials:
-    """Return the credentials in a call's metadata. The result is cached, since clients send them repeatedly."""
+    """Return the credentials in a call's metadata. Results are cached, since credentials rarely change."""
     data = call.metadata_bytes
     if not data:
         return _NONE
@@ -57,7 +57,7 @@ def credentials_of(call: Call) -> Credentials:
 
 
 def unverified_claims(token: str) -> Mapping[str, Any]:
-    """Return the claims of a JSON Web Token without checking its signature. Other tokens have none."""
+    """Return the claims of a JSON Web Token without checking its signature. Other kinds of token yield no claims."""
     try:
         _, payload, _ = token.split(".")
         claims = json.loads(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
@@ -67,7 +67,7 @@ def unverified_claims(token: str) -> Mapping[str, Any]:
 
 
 def is_date(value: Any) -> TypeGuard[float]:
-    """Return whether a claim is a finite number, as the dates of a JSON Web Token must be."""
+    """Return whether a claim is a valid JSON Web Token timestamp, meaning a finite number."""
     return type(value) in (int, float) and abs(value) < 1e300
 
 

@@ -42,7 +42,7 @@ class FollowedFile(Generic[T]):
             raise ValueError(f"cannot use {self.path}: {error}") from None
 
     def changed(self) -> T | None:
-        """Return the new value if the file has changed, otherwise None. An invalid file is logged once and ignored."""
+        """Return the parsed contents if the file has changed, or None. An invalid file is logged once and ignored."""
         now = asyncio.get_running_loop().time()
         if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None

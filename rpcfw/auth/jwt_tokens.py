@@ -138,7 +138,7 @@ class JwtTokens(TokenVerifier):
         return token_hash(token) in self._known
 
     def _check_issuer(self, token: str) -> None:
-        """Reject a token of another issuer early, so that it neither starts nor waits for a fetch of keys."""
+        """Reject a token from an unaccepted issuer early, without triggering or waiting for a key refresh."""
         if self._issuers is not None:
             issuer = unverified_claims(token).get("iss")
             if isinstance(issuer, str) and issuer not in self._issuers:
@@ -185,7 +185,10 @@ class JwtTokens(TokenVerifier):
         return [key for key in self._keys if named is None or key.id is None or key.id == named]
 
     def _verify(self, token: str) -> Principal | None:
-        """Return the caller, or None if no key has signed the token. Raises RpcError if it is otherwise invalid."""
+        """Verify a token and return the caller, or None if no key matches the signature.
+
+        Raises RpcError if the token is invalid for any other reason.
+        """
         for key in self._candidates(token):
             try:
                 claims = jwt.decode(

@@ -68,9 +68,10 @@ def check_algorithms(algorithms: Sequence[str]) -> tuple[str, ...]:
 
 
 def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
-    """Return the keys that fit one of the algorithms. Unusable keys of a set are ignored (RFC 7517, section 5).
+    """Return the keys that are compatible with at least one of the algorithms.
 
-    Raises ValueError if no key is left. The message quotes no key.
+    Unusable keys in a key set are ignored (RFC 7517, section 5). Raises ValueError if there is no usable key. The error
+    message never includes key material.
     """
     entries = _entries(given)
     found: list[VerifyingKey] = []
@@ -97,14 +98,14 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
 
 
 def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
-    """Return the keys in the content of a file. Raises ValueError as `read_keys` does."""
+    """Parse the contents of a key file. Raises ValueError if the file contains no usable key."""
     raw = data.removesuffix(b"\n").removesuffix(b"\r")
     try:
         text = secret_text_of(data).strip()
     except TextError:  # a binary secret or certificate
         return read_keys(raw if algorithms[0] in SYMMETRIC else data, algorithms)
     if not text:
-        raise ValueError("it is empty")
+        raise ValueError("the file is empty")
     keys = read_keys(text, algorithms)
     if algorithms[0] in SYMMETRIC and text.encode() != raw and not text.startswith("{"):
         # The issuer may use the file's bytes, and a binary secret may look like encoded text by accident.
@@ -175,7 +176,7 @@ def _certified_key(given: Any) -> Any:
 
 
 def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
-    """Return the key with the algorithms that fit it, and PyJWT's explanation if it is too short for one."""
+    """Pair a key with its compatible algorithms. Also return PyJWT's message if the key is too short."""
     loaded: Any = None
     fitting, problem = [], ""
     material = _certified_key(given)

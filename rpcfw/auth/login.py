@@ -154,7 +154,7 @@ class Login:
         return tuple(rule.roles for rule in rules if rule.roles)
 
     def _given_rules(self, method: MethodSpec) -> list[AccessRule]:
-        """Return the configured rule for the method's service, or for the nearest base interface with the method."""
+        """Look up a method in `rules`, first by its service and then by the nearest base interface that defines it."""
         if method.service in self._rules:
             return [self._rules[method.service][1]]
         bases = [

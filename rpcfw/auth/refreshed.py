@@ -59,7 +59,7 @@ class Refreshed(Generic[T]):
         return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
 
     def begin(self) -> asyncio.Task[_Failure | None]:
-        """Start a fetch, unless one is in progress. The task returns the last failure, or None for success."""
+        """Start a fetch unless one is in progress. The fetch task's result is None on success, or the last failure."""
         if self._task is None or not self.is_fetching:
             with detached():  # the fetch is shared, so it must not inherit this call's deadline
                 self._task = asyncio.get_running_loop().create_task(self._run(), name=f"fetch {self._what}")
@@ -120,7 +120,7 @@ class Refreshed(Generic[T]):
 
 
 def _safe_detail(error: Exception) -> str:
-    """Describe an exception of the user's function without its message, which may contain credentials."""
+    """Describe an exception raised by the fetch function. Its message is omitted, as it may contain credentials."""
     if isinstance(error, RpcError):
         return error.code.name
     if type(error).__module__ == "builtins" and isinstance(error, OSError) and error.errno:

@@ -109,7 +109,7 @@ def _parse_token_file(data: bytes) -> Mapping[str, Principal]:
         raise ValueError(f"line {error.line} is not JSON: {error.reason}") from None
     if not isinstance(written, dict) or not all(map(_is_principal, written.values())):
         raise ValueError(
-            'it must be an object such as {"sha256:...": {"name": "deployer", "roles": ["admin"]}}'
+            'the content must be an object such as {"sha256:...": {"name": "deployer", "roles": ["admin"]}}'
         )
     return {
         token: Principal(entry["name"], frozenset(entry.get("roles", ()))) for token, entry in written.items()

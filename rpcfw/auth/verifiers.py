@@ -27,7 +27,7 @@ class TokenVerifier(abc.ABC):
 
     @abc.abstractmethod
     def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:
-        """Return the caller that the call's token names. Raises RpcError for an invalid token."""
+        """Verify the call's token and return the caller. Raises RpcError for an invalid token."""
 
     @abc.abstractmethod
     def has_verified(self, token: str) -> bool:
@@ -35,9 +35,10 @@ class TokenVerifier(abc.ABC):
 
 
 def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Authenticator]:
-    """Return the authenticators with all token verifiers merged into one, in the place of the first.
+    """Merge all token verifiers in a list of authenticators into one, which takes the first verifier's position.
 
-    A token that all verifiers reject fails the call. It never reaches a later authenticator, which might admit it.
+    If every verifier rejects a token, the call fails. The token is not passed to later authenticators, which might
+    otherwise accept it.
     """
     verifiers = [each for each in authenticators if isinstance(each, TokenVerifier)]
     if len(verifiers) < 2:

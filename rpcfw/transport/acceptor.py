@@ -1,7 +1,7 @@
 """Accepts connections on a listening socket and handles file descriptor exhaustion.
 
-The built-in servers handle it badly: asyncio logs thousands of lines per second, and uvloop silently closes
-connections.
+The event loops' own servers behave badly when descriptors run out: asyncio logs thousands of lines per second, and
+uvloop silently closes connections.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _WARNING_INTERVAL_S = 60.0
 
 
 class Acceptor:
-    """Accepts connections on a listening socket, which it owns and closes.
+    """Accepts connections on a listening socket. The acceptor owns the socket and closes it when stopped.
 
     Args:
         listening: The listening socket.

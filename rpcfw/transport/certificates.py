@@ -122,7 +122,7 @@ class TlsConfig:
 
 
 def _intended_option(name: str) -> str | None:
-    """Return the TLS option that a label is probably a misspelling of, or None for unrelated labels."""
+    """If a URL parameter looks like a misspelled TLS option, return the correct name. Otherwise return None."""
     if name in TLS_LABELS:
         return None
     plain = name.lower().replace("_", "").replace("-", "")
@@ -144,16 +144,16 @@ class FollowingContext(ssl.SSLContext):
     """
 
     def __new__(cls, config: TlsConfig, side: Literal["client", "server"]) -> FollowingContext:
-        """Create the outer context, which delegates handshakes to the most recently loaded one."""
+        """Create a wrapper context that delegates each handshake to the most recently loaded SSL context."""
         # The outer context has no certificate and trusts nobody, so using it without `wrap_bio` fails.
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER if side == "server" else ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, config: TlsConfig, side: Literal["client", "server"]) -> None:
-        """Load the files.
+        """Load the certificate, key and CA files.
 
         Raises:
-            OSError: a file cannot be read or used; the message names it. This includes `ssl.SSLError`.
-            ValueError: a server has no certificate.
+            OSError: If a file is unreadable or invalid. The message includes the path. May be an `ssl.SSLError`.
+            ValueError: If a server has no certificate.
         """
         if side == "server" and config.certificate is None:
             raise ValueError("a TLS server needs a certificate: set cert= and key= to PEM files")
@@ -170,14 +170,14 @@ class FollowingContext(ssl.SSLContext):
             )
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Begin a handshake with the current files."""
+        """Create the SSL object for a new connection, using the latest certificate files."""
         handshake = self.follow().wrap_bio(*args, **kwargs)
         if isinstance(handshake, AlertingHandshake):
             handshake.outgoing = args[1] if len(args) > 1 else kwargs["outgoing"]
         return handshake
 
     def follow(self) -> ssl.SSLContext:
-        """Reload the files if they have changed, and return the most recent valid context."""
+        """Reload the certificate files if they have changed, and return the most recent valid context."""
         stamp = self._stamp()  # taken before reading, so that a change during the read is noticed next time
         if stamp != self._loaded:
             try:
@@ -294,7 +294,7 @@ def _load_roots(context: ssl.SSLContext, ca: Path) -> None:
 
 
 def _must_be_readable(*paths: Path) -> None:
-    """Raise an OSError that includes the path if a file is unreadable. Errors from `ssl` omit the path."""
+    """Check that a file is readable. Unlike errors from `ssl`, the OSError raised here includes the path."""
     for path in paths:
         try:
             path.open("rb").close()

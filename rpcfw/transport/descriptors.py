@@ -24,7 +24,7 @@ def descriptor_limit() -> int | None:
 
 
 def is_among_last(descriptor: int) -> bool:
-    """Return whether a descriptor falls in the reserved range just below the limit."""
+    """Return whether a file descriptor number is in the reserved range just below the process's limit."""
     limit = descriptor_limit()
     return limit is not None and descriptor >= limit - min(_MOST_KEPT, limit // 8)
 

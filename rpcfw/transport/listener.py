@@ -18,7 +18,7 @@ class SocketListener:
         servers: Sequence[Acceptor | asyncio.Server],
         before_close: Callable[[], None] | None = None,
     ) -> None:
-        """Take ownership of the servers. `before_close` runs once before they close, to remove a Unix socket file."""
+        """Wrap the listening servers. `before_close` runs once before they close, to remove a Unix socket file."""
         self.endpoint = endpoint
         self._servers = servers
         self._before_close = before_close

@@ -39,7 +39,7 @@ class MemoryTransport:
         self._listeners: dict[str, MemoryListener] = {}
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """Connect to the listener with the endpoint's name. Raises RpcError if there is none on this event loop."""
+        """Connect to a ``mem://`` endpoint. Raises RpcError if the endpoint has no listener on this event loop."""
         listener = self._listeners.get(endpoint.host)
         if listener is None:
             error = ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens under that name")
@@ -61,7 +61,7 @@ class MemoryTransport:
         return near
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Accept connections under the endpoint's name. Raises OSError if the name is in use."""
+        """Listen on a ``mem://`` endpoint. Raises OSError if the name is in use."""
         name = endpoint.host
         if name in self._listeners:
             error = OSError(errno.EADDRINUSE, "the name is taken")
@@ -91,7 +91,7 @@ class MemoryListener:
             link.fail(error, "the receiver of an accepted link failed")
 
     def close(self) -> None:
-        """Release the name. Existing links stay open."""
+        """Stop listening and release the ``mem://`` name. Existing links stay open."""
         if not self._closed.is_set():
             self._closed.set()
             self._free()
@@ -123,7 +123,7 @@ class MemoryLink(asyncio.Transport):
         self._high, self._low = _HIGH_WATER_BYTES, _HIGH_WATER_BYTES // 4
 
     def join(self, peer: MemoryLink) -> None:
-        """Connect the two ends."""
+        """Connect this end of the link to its peer."""
         self._peer, peer._peer = peer, self
 
     def open(self, receiver: ReceiverFactory) -> None:
@@ -152,13 +152,13 @@ class MemoryLink(asyncio.Transport):
         return self._peer._inbox_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the limits, with asyncio's defaults for missing ones."""
+        """Set the write buffer limits. Omitted limits use asyncio's defaults."""
         if high is None:
             high = _HIGH_WATER_BYTES if low is None else 4 * low
         if low is None:
             low = high // 4
         if not high >= low >= 0:
-            raise ValueError(f"high={high} must be at least low={low}, and both 0 or more")
+            raise ValueError(f"high={high} must be at least low={low}, and neither may be negative")
         self._high, self._low = high, low
         if self._peer._inbox_bytes > high:
             self._pause_writing()

@@ -16,7 +16,7 @@ Dial = Callable[[Callable[[], asyncio.BufferedProtocol]], Awaitable[object]]
 
 
 async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFactory, dial: Dial) -> Link:
-    """Open a link within `timeout_s` seconds. Raises RpcError. If it is cancelled, the link is closed."""
+    """Open a link within `timeout_s` seconds, or raise RpcError. If the call is cancelled, the link is closed."""
     first = _FirstConnection(receiver())
     try:
         async with connecting(endpoint, timeout_s):
@@ -31,14 +31,14 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
 
 
 class _FirstConnection(asyncio.BufferedProtocol):
-    """Waits for the first connection and hands it to the receiver. Further ones are closed."""
+    """A protocol that passes the first successful connection to the receiver and closes any later connections."""
 
     def __init__(self, receiver: asyncio.BufferedProtocol) -> None:
         self._receiver = receiver
         self.link: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        made = cast(asyncio.Transport, transport)  # uvloop's are not asyncio.Transport
+        made = cast(asyncio.Transport, transport)  # uvloop transports do not subclass asyncio.Transport
         if self.link is not None:
             made.abort()
             return
@@ -47,7 +47,7 @@ class _FirstConnection(asyncio.BufferedProtocol):
         self._receiver.connection_made(transport)
 
     def shut(self) -> None:
-        """Abort the connection and notify the receiver if the event loop will not."""
+        """Abort the connection if it is still open, and call the receiver's `connection_lost`."""
         # If uvloop is cancelled between connection_made and the end of create_connection, it frees the handle without
         # calling connection_lost, and its transport does not report that it is closing.
         if self.link is not None and not self.link.is_closing():

@@ -12,7 +12,7 @@ _DER = b"\x30"
 
 
 def pem_problem(*paths: Path) -> str:
-    """Describe the problem with the first file that is not valid PEM, or return an empty string if none is found."""
+    """Describe the problem with the first invalid PEM file. Returns an empty string if no problem is found."""
     for path in paths:
         data = path.read_bytes()
         text = pem_text(data)

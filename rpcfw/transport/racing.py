@@ -1,4 +1,4 @@
-"""Races connections to a host's addresses, so that an unreachable address adds only 250 ms.
+"""Connects to a host's addresses in parallel, so that an unreachable address delays the connection by only 250 ms.
 
 Attempts are staggered and run in parallel (RFC 8305, "Happy Eyeballs"). asyncio supports this natively, but uvloop and
 the simulated loop do not.
@@ -25,7 +25,7 @@ _UNINFORMATIVE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, er
 
 
 async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
-    """Try the addresses of a host until one has connected. If none does, raises the error of one attempt."""
+    """Connect to the first address of a host that responds. If all attempts fail, raise one of their errors."""
     addresses = await _addresses(host, port)
     if len(addresses) == 1:
         await attempt(addresses[0])

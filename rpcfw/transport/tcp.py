@@ -88,7 +88,7 @@ class ServerSockets:
     handshake_timeout_s: float | None = None
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> SocketListener:
-        """Listen on all addresses of the host, with the same port on each, even if port 0 lets the system choose it."""
+        """Listen on every address of the host. All sockets use the same port, even when port 0 is requested."""
         servers: list[Acceptor | asyncio.Server] = []
         port = endpoint.port
         try:

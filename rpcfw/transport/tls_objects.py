@@ -14,7 +14,8 @@ class TlsObject(ssl.SSLObject):
     """An SSL object that prevents its errors from affecting other connections.
 
     OpenSSL has one error queue per thread. An alert received during shutdown stays in the queue and would break the
-    next connection that reads. Python clears the queue when it raises an error, so `unwrap` provokes one.
+    next connection that reads. Python clears the queue when it raises an error, so `unwrap` deliberately triggers an
+    error.
     """
 
     def unwrap(self) -> None:
@@ -50,7 +51,9 @@ class AlertingHandshake(TlsObject):
             if self.outgoing is not None and not self.outgoing.pending:
                 self.outgoing.write(_WRONG_VERSION)
             _log.info("a TLS handshake failed: %s", error)
-            raise ssl.SSLWantReadError(ssl.SSL_ERROR_WANT_READ, "the alert goes out first") from error
+            raise ssl.SSLWantReadError(
+                ssl.SSL_ERROR_WANT_READ, "waiting for the TLS alert to be sent"
+            ) from error
 
 
 _WRONG_VERSION = b"\x15\x03\x01\x00\x02\x02\x46"

@@ -1,6 +1,7 @@
 """Unix domain socket transport, built on the event loop's transports.
 
-A stale socket file is removed, but the socket of a running server causes an error. asyncio would replace both.
+Listening removes a stale socket file, but fails if a running server is using the file. asyncio would replace the file
+in both cases.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ async def _remove_stale_socket(endpoint: Endpoint) -> None:
         check = "the existing file is not a socket: choose another path, or remove the file"
         raise unlistenable(endpoint, FileExistsError(errno.EEXIST, "not a socket"), check)
     if not is_stale:
-        raise unlistenable(endpoint, OSError(errno.EADDRINUSE, "a server listens there"))
+        raise unlistenable(endpoint, OSError(errno.EADDRINUSE, "another server is listening on this socket"))
 
 
 async def _is_listened_on(path: str) -> bool:
@@ -156,7 +157,7 @@ def _file_at(path: str) -> tuple[int, int]:
 
 
 def _remove(path: str, file: tuple[int, int]) -> None:
-    """Remove the file, unless another one has replaced it."""
+    """Remove the socket file, unless it has been replaced by a different file."""
     with suppress(FileNotFoundError):
         if _file_at(path) == file:
             os.unlink(path)

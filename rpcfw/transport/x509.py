@@ -46,7 +46,10 @@ def is_own_root(certificate: Path) -> bool:
 
 
 def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
-    """Return the issuer, validity and subject. Raises OSError, ValueError or IndexError for an invalid file."""
+    """Return a certificate's issuer, validity period and subject.
+
+    Raises OSError, ValueError or IndexError if the file is invalid.
+    """
     text = pem_text(certificate.read_bytes())
     der = ssl.PEM_cert_to_DER_cert(text[text.index(_BEGIN) : text.index(_END) + len(_END)])
     _, whole, _ = _element(der)

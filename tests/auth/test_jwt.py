@@ -353,7 +353,7 @@ async def test_a_binary_secret_file_is_used_as_it_is(tmp_path: Path, secret: byt
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("\n", "it is empty"),
+        ("\n", "the file is empty"),
         ('// our keys\n{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}', "line 1: .*leave out the comment"),
         ('{"keys": [{"kty": "oct"}]}', "malformed or for another algorithm"),
     ],

@@ -330,7 +330,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
         (
             ["shop.Counter.add", "[1, 2, 3]"],
             2,
-            "'[1, 2, 3]' has 3 arguments, too many; the method is add(first",
+            "'[1, 2, 3]' has too many arguments (3); the method is add(first",
         ),
         (["shop.Counter.add", "[1"], 2, "'[1' is not JSON"),
         (["shop.Counter.add", "[1]", "--args", "{}"], 2, "--args and '[1]' both provide the arguments"),
@@ -355,7 +355,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
         (
             ["shop.Counter.total"],
             2,
-            "takes a stream, which rpcfw bench does not support; it can call add, made",
+            "takes a stream, which rpcfw bench does not support; supported methods: add, made",
         ),
         (["shop.Counter.tell", "what=x"], 2, "is one-way: without a reply"),
         (["shop.Counter.add", "[1]", "-m", "x"], 2, "--metadata 'x' is not key=value"),

@@ -245,7 +245,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         (["shop.Orders.back", "data=base64:?"], "is not base64"),
         (["shop.Orders.back", "data=@nowhere"], "@ must be followed by a file path"),
         (["shop.Orders.get", "--args", "[]"], "--args is '[]'; expected a JSON object"),
-        (["shop.Orders.get", '[7, "red", 1]'], "has 3 arguments, too many; the method is get(order_id: int"),
+        (["shop.Orders.get", '[7, "red", 1]'], "has too many arguments (3); the method is get(order_id: int"),
         (["shop.Orders.get", '{"order": 7}'], "no parameter 'order'"),
         (["shop.Orders.get", "[7"], "'[7' is not JSON"),
         (["shop.Orders.get", "[7]", "color=red"], "'[7]' is not key=value"),
@@ -255,7 +255,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         (["shop.Orders.get", "--args", '{"order_id": 1, "order_id": 2}'], "'order_id' appears twice"),
         (
             ["shop.Orders.kinds", "note=\udcfc"],
-            "'note=\\udcfc' is not UTF-8; set terminal and locale to UTF-8",
+            "'note=\\udcfc' is not UTF-8; set your terminal and locale to UTF-8",
         ),
         (["shop.Orders.nothing", "-m", "a=\udcfc"], "--metadata a=... is not UTF-8"),
         (["shop.Orders.nothing", "-m", "x"], "--metadata 'x' is not key=value"),

@@ -37,7 +37,7 @@ class BenchOptions:
 
     Attributes:
         access: The server or registry, and the metadata to send.
-        method: The method to call. See `CallOptions` for this field, `pairs` and `arguments`.
+        method: The method to call. `method`, `pairs` and `arguments` have the same meaning as in `CallOptions`.
         plan: The number and timing of calls.
         warm_up_s: Warm-up time in seconds, which is not measured.
         timeout_s: Timeout for each call, or None to use the interface's timeout.
@@ -60,7 +60,7 @@ class BenchOptions:
 
 
 def bench(options: BenchOptions) -> None:
-    """Run the load and print the report. Exits with `Exit.FAILED` if no call succeeded, and with 130 after Ctrl-C."""
+    """Run the load test and print a report. Exits with `Exit.FAILED` if no call succeeded, or 130 after Ctrl-C."""
     _check(options)
     target = asyncio.run(_resolved(options))
     progress = ProgressLine(PROGRESS_INTERVAL_S)
@@ -159,9 +159,7 @@ def _refuse_unmeasurable(schema: Schema, method: Schema) -> None:
         for name, other in schema["methods"].items()
         if not CallKind(other["kind"]).streams_in and not other["oneway"]
     ]
-    raise CommandError(
-        f"{problem}; it can call {', '.join(others) or 'no method of this service'}", Exit.USAGE
-    )
+    raise CommandError(f"{problem}; supported methods: {', '.join(others) or 'none'}", Exit.USAGE)
 
 
 def _check(options: BenchOptions) -> None:
@@ -172,7 +170,7 @@ def _check(options: BenchOptions) -> None:
             raise CommandError(message, Exit.USAGE)
     if plan.rate is not None and not plan.scheduled:
         raise CommandError(
-            f"--rate {plan.rate:g} in --seconds {plan.seconds:g} would not make any calls", Exit.USAGE
+            f"--rate {plan.rate:g} with --seconds {plan.seconds:g} would not make any calls", Exit.USAGE
         )
 
 

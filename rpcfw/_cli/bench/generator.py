@@ -83,7 +83,7 @@ def interface_of(name: str) -> tuple[type, ServiceSpec]:
 
 
 def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Convert arguments to the interface's types. Raises CommandError if one is invalid."""
+    """Convert arguments to the interface's types. Raises CommandError if an argument is invalid."""
     fields = [(parameter.name, parameter.type, parameter.default) for parameter in method.parameters]
     plan = plan_of_arguments(f"{method.name}_arguments", fields, REQUIRED)
     data = encode_value(dict(given))
@@ -126,7 +126,7 @@ class Generator:
         await self._client.close()
 
     async def warm_up(self, seconds: float) -> None:
-        """Make unmeasured calls for `seconds`, then cancel those still in progress.
+        """Make warm-up calls for `seconds` without recording them, then cancel any that are still in progress.
 
         Raises RpcError if the server rejects the call.
         """
@@ -136,7 +136,7 @@ class Generator:
             await self._load.run()
 
     async def measure(self, tell: Callable[[Results], None], every_s: float) -> Results:
-        """Run the plan and report interim results periodically. Raises RpcError if the server rejects the call."""
+        """Run the load test and report progress periodically. Raises RpcError if the server rejects the call."""
         if self.stopped:
             return Results()
         self._shares.begin()
@@ -150,14 +150,14 @@ class Generator:
         return self._load.results
 
     def stop(self) -> None:
-        """Cancel the calls in progress and start no more."""
+        """Stop making new calls and cancel those in progress."""
         self.stopped = True
         if self._load is not None:
             self._load.stop()
 
 
 class _Shares:
-    """Counts the calls to each node since `begin`, including nodes that have since left the registry."""
+    """Counts the calls sent to each node after `begin` is called, including nodes that later leave the registry."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

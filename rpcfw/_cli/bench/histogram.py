@@ -28,7 +28,7 @@ MAX_RELATIVE_ERROR = 1 / 2048
 
 
 class Bucket(NamedTuple):
-    """The number of values that are at least `low` and less than `high`."""
+    """A histogram bucket, which counts the values that are at least `low` and less than `high`."""
 
     low: float
     high: float
@@ -56,7 +56,7 @@ class Histogram:
             self._fold()
 
     def merge(self, other: Histogram) -> None:
-        """Add the values of another histogram."""
+        """Merge the values of another histogram into this histogram."""
         self._fold()
         other._fold()
         self._buckets.update(other._buckets)
@@ -71,18 +71,18 @@ class Histogram:
 
     @property
     def min(self) -> float:
-        """The smallest value; 0 if there is none."""
+        """The smallest recorded value, or 0 if the histogram is empty."""
         return self._min if self.count else 0.0
 
     @property
     def max(self) -> float:
-        """The largest value; 0 if there is none."""
+        """The largest recorded value, or 0 if the histogram is empty."""
         self._fold()
         return self._max
 
     @property
     def mean(self) -> float:
-        """The average; 0 if there is none."""
+        """The mean of the recorded values, or 0 if the histogram is empty."""
         return self._total / (self.count or 1)
 
     def percentile(self, percent: float) -> float:

@@ -47,7 +47,7 @@ class Plan:
 
     @property
     def scheduled(self) -> int | None:
-        """The number of calls that an open loop should start, or None for a closed loop."""
+        """The number of calls scheduled in an open-loop test, or None in a closed-loop test."""
         if self.rate is None:
             return None
         in_time = (
@@ -79,7 +79,7 @@ class WallClock:
 
 
 class Load:
-    """One run of a plan.
+    """A single load test run, which makes calls according to a `Plan`.
 
     Args:
         call: Makes one call and records extra results, such as the number of stream items.
@@ -141,12 +141,12 @@ class Load:
             raise self._refusal
 
     def stop(self) -> None:
-        """Start no more calls, and cancel those in progress, which count as unfinished. `run` then returns."""
+        """Stop the test and make `run` return. Calls in progress are cancelled and counted as unfinished."""
         self._stop_starting()
         self._cancel_running()
 
     def measure(self) -> Results:
-        """Update the elapsed times in the results, and return them."""
+        """Return the results so far, after updating their elapsed times."""
         self.results.elapsed_s = self._clock.now() - self._began
         self.results.cpu_s = time.process_time() - self._cpu_began_s
         return self.results
@@ -164,7 +164,7 @@ class Load:
         return True
 
     async def _caller(self) -> None:
-        """Make calls back to back, as one worker of a closed loop."""
+        """Run one worker of a closed-loop test, starting each call as soon as the previous call ends."""
         clock, results = self._clock.now, self.results
         record, call = results.latencies.record, self._call
         while self._left > 0 and not self._stopped:
@@ -185,7 +185,7 @@ class Load:
                 record(clock() - started)
 
     async def _keep_schedule(self, rate: float) -> None:
-        """Start each call of an open loop at its scheduled time."""
+        """Run an open-loop test, starting each call at its scheduled time."""
         clock, total = self._clock, self._plan.scheduled or 0
         began, number = self._began + self._plan.phase / rate, 0
         while number < total and not self._stopped:
@@ -240,7 +240,7 @@ class Load:
 
 
 def share(plan: Plan, parts: int) -> list[Plan]:
-    """Divide a plan among several processes."""
+    """Split a load test plan among several processes."""
     return [
         dataclasses.replace(
             plan,

@@ -105,7 +105,7 @@ class BenchReport:
 
     @property
     def _failures(self) -> list[tuple[str, Failures]]:
-        """Errors with their counts, the most frequent first."""
+        """Return the errors and their counts, with the most frequent error first."""
         return sorted(self.results.errors.items(), key=lambda item: (-item[1].count, item[0]))
 
     def _per_s(self, count: int) -> float:
@@ -260,13 +260,13 @@ def _unit(seconds: float) -> tuple[str, float]:
 
 
 def time_in_words(seconds: float) -> str:
-    """Format a time with its unit and three digits: ``238 us``."""
+    """Format a duration with three significant digits and a unit, such as ``238 us``."""
     unit, factor = _unit(seconds)
     return f"{_significant(seconds * factor)} {unit}"
 
 
 def _significant(value: float, digits: int = 3) -> str:
-    """Format a number with this many significant digits, without an exponent."""
+    """Format a number with the given number of significant digits, without an exponent."""
     if value <= 0:
         return "0"
     return f"{value:,.{max(0, digits - 1 - math.floor(math.log10(value)))}f}"

@@ -60,7 +60,7 @@ class Results:
 
     @property
     def calls(self) -> int:
-        """Number of calls that ended."""
+        """Number of completed calls, whether they succeeded or failed."""
         return self.latencies.count + self.failed
 
     def fail(self, error: Exception, took_s: float) -> None:
@@ -74,7 +74,7 @@ class Results:
         failures.example = failures.example or said
 
     def merge(self, other: Results) -> None:
-        """Add the results of another process that ran at the same time."""
+        """Merge in the results of another load generator that ran at the same time."""
         self.latencies.merge(other.latencies)
         self.delays.merge(other.delays)
         for name, theirs in other.errors.items():
@@ -97,7 +97,7 @@ class Results:
 
 
 def merged(parts: Iterable[Results]) -> Results:
-    """Add up the results of several processes."""
+    """Merge the results of several load generator processes."""
     total = Results()
     for part in parts:
         total.merge(part)

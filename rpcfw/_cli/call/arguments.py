@@ -84,11 +84,11 @@ def _check_encoding(typed: Sequence[str]) -> None:
         try:
             text.encode()
         except UnicodeEncodeError:
-            raise ValueProblem(f"{text!r} is not UTF-8; set terminal and locale to UTF-8") from None
+            raise ValueProblem(f"{text!r} is not UTF-8; set your terminal and locale to UTF-8") from None
 
 
 def _as_pair(word: str, missing: Sequence[str]) -> str:
-    """Suggest how to write an argument that lacks its ``key=``."""
+    """Suggest the ``key=value`` form for an argument that was given without a key."""
     if "://" in word:
         return "; the server goes before the method, or after -e"
     if word in missing:
@@ -136,5 +136,5 @@ def _whole(text: str, names: Sequence[str], path: str) -> dict[str, Any]:
     if isinstance(value, dict):
         return value
     if len(value) > len(names):
-        raise ValueProblem(f"{text[:40]!r} has {len(value)} arguments, too many; the method is {path}")
+        raise ValueProblem(f"{text[:40]!r} has too many arguments ({len(value)}); the method is {path}")
     return dict(zip(names, value, strict=False))

@@ -33,8 +33,8 @@ class CallOptions:
         method: ``Greeter.hello``, ``shop.Orders.get`` or ``shop.Orders/get``.
         pairs: ``key=value`` arguments, or a single JSON list or object.
         arguments: A JSON object with additional arguments.
-        stdin: Read that JSON object from stdin.
-        raw_input: Send lines of text unchanged, and bytes in chunks.
+        stdin: Read the JSON object of arguments from stdin.
+        raw_input: Send stream input without parsing it: text line by line, and bytes in chunks.
         show_metadata: Print the reply's metadata on stderr.
         why: Print the routing decisions and attempts on stderr.
     """
@@ -89,7 +89,10 @@ async def _call(options: CallOptions) -> None:
 
 
 def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallOptions) -> dict[str, Any]:
-    """Return the arguments by name, with a request stream as an async iterator. Raises ValueProblem."""
+    """Return the call's arguments by name. A request stream is returned as an async iterator.
+
+    Raises ValueProblem if an argument is invalid.
+    """
     stream = next((parameter for parameter in method["parameters"] if parameter.get("stream")), None)
     pairs, source = options.pairs, None
     if stream is not None:

@@ -176,7 +176,7 @@ async def service_names(registry: Registry, timeout_s: float, where: str) -> lis
 
 
 class LiveInventory:
-    """An inventory that updates continuously.
+    """A continuously updated list of the registered services and their status.
 
     Enter it with ``async with``, then iterate over it to get a new list after each change or poll. Entering raises
     RpcError if the registry does not support listing services. An unreachable registry is retried.
@@ -210,7 +210,7 @@ class LiveInventory:
 
     @property
     def silent(self) -> bool:
-        """Whether the registry has yet to answer, in which case an empty list is not meaningful."""
+        """True until the registry first responds. Until then, an empty list does not mean that there are no servers."""
         unheard = [name for name in self._names if name not in self._listed]
         return bool(unheard) if self._names else bool(self._problem and not self._listed)
 
@@ -301,13 +301,13 @@ def _changed(before: ServerState, after: ServerState) -> bool:
 
 
 def in_order(registrations: Any) -> list[Registration]:
-    """Sort registrations by service and address, and cut the list at `MAX_SERVERS`."""
+    """Sort registrations by service and address, and limit the list to `MAX_SERVERS`."""
     found: list[Registration] = sorted(registrations, key=lambda one: (one.service, str(one.endpoint)))
     return found[:MAX_SERVERS]
 
 
 def entry_of(registration: Registration, state: ServerState | None) -> Entry:
-    """Combine a registration with the state of its server, which is None until the server has answered."""
+    """Build an `Entry` from a registration and its server's state. The state is None until the server responds."""
     if state is None:
         return Entry(registration, reason="not asked yet")
     if state.reason:

@@ -50,14 +50,14 @@ class ItemInput:
 
     @classmethod
     def of_file(cls, path: str, *, raw: bool) -> ItemInput:
-        """Create an input that reads a file or named pipe. Raises ValueProblem if it does not exist."""
+        """Create an input that reads a file or named pipe. Raises ValueProblem if the path does not exist."""
         file = Path(path).expanduser()
         if not file.exists() or file.is_dir():
             raise ValueProblem(f"@{path}: no such file; @ must be followed by a file path")
         return cls(path, lambda: io.FileIO(file), raw=raw)
 
     def items(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
-        """Return an iterator of items in wire form. It raises CommandError with the line number for invalid input."""
+        """Return an iterator over the items in wire form. Invalid input raises CommandError with the line number."""
         if self._name == "stdin" and sys.stdin.isatty():
             form = "line of text" if _is_text(schema) else "JSON value per line"
             say(f"reading items from this terminal, one {form}; end with Ctrl-D")
@@ -70,7 +70,7 @@ class ItemInput:
         return self._values(reader, schema, self._lines())
 
     async def _texts(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
-        """Read plain lines, or JSON strings if the first line is one."""
+        """Read lines of text. If the first line is a JSON string, parse every line as JSON."""
         is_first = True
         # a trailing newline produces an empty last line, so emit empty lines only when another line follows
         empty = 0

@@ -49,7 +49,7 @@ _LONGEST = 60
 
 
 def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
-    """Print the table once."""
+    """Print the table of services and servers once."""
     url, transports = access.url, transports_of(*access.tls, access.url)
 
     async def take() -> list[Entry]:
@@ -72,7 +72,7 @@ def show(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: floa
 
 
 def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: float) -> None:
-    """Keep printing the table as it changes, until interrupted."""
+    """Print the table of services and update it on every change, until the user interrupts the command."""
     try:
         asyncio.run(_watch_on(access, names, as_json, timeout_s))
     except RpcError as error:
@@ -134,7 +134,7 @@ async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> N
 
 
 def _state(live: LiveInventory, url: str) -> str:
-    """Return the registry's URL, with the reason why its list may be out of date."""
+    """Return a status line with the registry's URL and any problem that may make the list out of date."""
     if live.problem:
         return f"{shown(url)} is unavailable: {live.problem}"
     return f"{shown(url)} has not answered yet" if live.silent else shown(url)
@@ -196,7 +196,7 @@ def _nothing(url: str, names: Sequence[str]) -> str:
 
 
 def _named(error: RpcError, url: str) -> Exception:
-    """Add advice to the error if the registry does not list the names of services."""
+    """Add a hint to the error if the registry does not support listing its services."""
     if error.code is not Code.UNIMPLEMENTED:
         return error
     return CommandError(

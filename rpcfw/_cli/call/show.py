@@ -59,7 +59,7 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
 
 
 def method_in(schema: Schema, name: str) -> Schema:
-    """Return a method's schema. Raises CommandError, listing the available methods, if it does not exist."""
+    """Return a method's schema. If the method does not exist, raise a CommandError that lists the available methods."""
     found: Schema | None = schema["methods"].get(name)
     if found is None:
         known = ", ".join(schema["methods"])

@@ -1,4 +1,4 @@
-"""The arguments, options and help of `rpcfw bench`."""
+"""Defines the arguments, options and help text of `rpcfw bench`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The arguments, options and help of `rpcfw call`, `list`, `describe` and `services`."""
+"""Defines the arguments, options and help text of `rpcfw call`, `list`, `describe` and `services`."""
 
 from __future__ import annotations
 

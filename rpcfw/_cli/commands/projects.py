@@ -1,4 +1,4 @@
-"""The arguments, options and help of `rpcfw new`, `gen` and `check`, which work on files."""
+"""Defines the arguments, options and help text of `rpcfw new`, `rpcfw gen` and `rpcfw check`."""
 
 from __future__ import annotations
 

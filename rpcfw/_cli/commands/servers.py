@@ -1,4 +1,4 @@
-"""The arguments, options and help of `rpcfw run` and `rpcfw registry`."""
+"""Defines the arguments, options and help text of `rpcfw run` and `rpcfw registry`."""
 
 from __future__ import annotations
 

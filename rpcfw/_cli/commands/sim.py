@@ -1,6 +1,6 @@
-"""The arguments, options and help of `rpcfw sim`, which runs simulated scenarios.
+"""Defines the arguments, options and help text of `rpcfw sim`, which runs simulated scenarios.
 
-`rpcfw._cli.scenarios` does the work. It is imported when a scenario runs, so that help and completion stay fast.
+The implementation, `rpcfw._cli.scenarios`, is imported only when a scenario runs, to keep help and completion fast.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ app = typer.Typer(
 
 @app.callback()
 def options() -> None:
-    """Keep `run` a subcommand. Without a callback, Typer would merge a single command into its group."""
+    """Do nothing. This callback exists because Typer would otherwise merge the only subcommand, `run`, into `sim`."""
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

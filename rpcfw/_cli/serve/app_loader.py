@@ -36,10 +36,10 @@ LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "p
 
 
 class Opened(NamedTuple):
-    """A resolved target.
+    """The server or services that a `rpcfw run` target resolves to.
 
     Attributes:
-        served: A server, or the service objects to create one from.
+        served: A server, or the service objects from which to create a server.
         has_lifespan: Whether resources must be closed after the server stops.
     """
 
@@ -60,7 +60,7 @@ def load(target: str) -> Any:
 
 
 def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsyncContextManager[Opened]:
-    """Import a target like `load`, and return a context manager that opens it.
+    """Import a target with `load`, and return a context manager that yields the server or services to run.
 
     Prints a warning if the module defines middleware that the served object does not use.
     """
@@ -103,8 +103,8 @@ def _thing_in(module: ModuleType, target: str) -> Any:
 async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_S) -> AsyncIterator[Opened]:
     """Resolve a loaded object to a server or a list of services, and open its resources.
 
-    Services that are async context managers are entered, unless the user's code may have entered them already. That is
-    assumed if an async function returned them or their server has a lifespan.
+    Services that are async context managers are entered. This step is skipped if an async function returned the
+    services or their server has a lifespan, because the user's code may have entered them already.
 
     Args:
         thing: A service class, an instance, a list of these, a `Server`, or a function without parameters that returns
@@ -180,15 +180,19 @@ def _import(target: str) -> ModuleType:
 
 
 def _served_by(module: ModuleType, where: str) -> Server | list[Any]:
-    """Return the module's server, or else its service classes. Raises CommandError if middleware would be lost."""
+    """Return the module's server, or its service classes if it has no server.
+
+    Raises CommandError if serving only the classes would skip middleware that the module configures.
+    """
     made = server_of(module)
     if made is None:
         found = _services_in(module)
         if lost := dropped_settings(module):
             raise CommandError(
-                f"{where} has {lost} that `rpcfw run {where}` would leave out: write "
-                "server = rpcfw.serve(...) with it at the top level of the module, or name a function that returns "
-                f"that server, as in {where}:create; {where}:{found[0].__name__} would be served without it",
+                f"{where} has {lost} that `rpcfw run {where}` would leave out. To keep this setting, "
+                "define `server = rpcfw.serve(...)` at the top level of the module, or specify a function that "
+                f"returns the server, such as {where}:create. To run without the setting, use "
+                f"{where}:{found[0].__name__}",
                 Exit.USAGE,
             )
         return found
@@ -219,8 +223,8 @@ def _services_in(module: ModuleType) -> list[Any]:
             )
     if not found:
         raise CommandError(
-            f"{module.__name__} defines no class to serve; decorate one with @rpcfw.service, derive one from a "
-            "generated skeleton or from the interface, or specify the object to serve as MODULE:NAME",
+            f"{module.__name__} defines no class to serve; decorate a class with `@rpcfw.service`, subclass a "
+            "generated skeleton or an interface, or specify the object to serve as MODULE:NAME",
             Exit.USAGE,
         )
     return list(found.values())
@@ -242,7 +246,10 @@ def _is_service(value: Any) -> bool:
 
 
 async def _made(factory: Any) -> tuple[Any, bool]:
-    """Call a factory. Return its result and whether the factory was sync, and so cannot have entered the result."""
+    """Call a factory function. Return its result and whether the function was synchronous.
+
+    A synchronous function cannot have entered the result as an async context manager.
+    """
     try:
         signature_of(factory).bind()
     except TypeError as error:

@@ -20,7 +20,7 @@ def start_logging() -> None:
 
 
 class LineFormatter(logging.Formatter):
-    """A formatter that keeps each record on one line and indents tracebacks, so they cannot be mistaken for records."""
+    """A log formatter that keeps each message on one line. Tracebacks are indented to set them apart from records."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record."""

@@ -78,7 +78,7 @@ def sockets() -> Iterator[Path]:
 
 @contextlib.asynccontextmanager
 async def serve_metrics_to_supervisor(path: str) -> AsyncIterator[None]:
-    """Send the metrics of this worker to each connection on a Unix socket. Without a path, do nothing."""
+    """Serve this worker's metrics to the supervisor on a Unix socket. Does nothing if no socket path is given."""
     if not path:
         yield
         return
@@ -111,7 +111,7 @@ def _as_plain_data(metric: Metric) -> list[Any]:
 async def collect_metrics(folder: Path) -> Iterable[Metric]:
     """Collect the metrics of all workers. Each sample gets the label ``worker``.
 
-    A program's own label of that name becomes ``exported_worker``, as it does when Prometheus resolves such a conflict.
+    If the application already uses a ``worker`` label, that label is renamed to ``exported_worker``, as in Prometheus.
     """
     from prometheus_client.core import GaugeMetricFamily, Metric
 
@@ -140,7 +140,7 @@ def _with_worker(labels: dict[str, str], number: str) -> dict[str, str]:
 
 
 async def _read(path: Path) -> list[Any] | None:
-    """Read the metrics of one worker; None if it does not answer."""
+    """Return the metrics of one worker, or None if the worker does not respond."""
     try:
         async with asyncio.timeout(PATIENCE_S):
             reader, writer = await asyncio.open_unix_connection(path)

@@ -20,7 +20,7 @@ _LISTS = ("middleware", "middlewares")
 
 
 def server_of(module: ModuleType) -> tuple[str, Server] | None:
-    """Return the name and value of the module's top-level server, whether defined or imported, or None.
+    """Return the variable name and the server that a module defines or imports, or None if it has no server.
 
     Raises:
         CommandError: If the module has more than one server.

@@ -25,7 +25,7 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
     """
     if endpoint.scheme not in ("tcp", "tls"):
         raise CommandError(
-            f"{endpoint} cannot be shared by several processes; listen at tcp:// or tls://, or leave out --workers",
+            f"{endpoint} cannot be shared by several processes; use a tcp:// or tls:// endpoint, or omit --workers",
             Exit.USAGE,
         )
     try:

@@ -1,4 +1,4 @@
-"""`rpcfw run --probes` for a single process.
+"""Serves the health probes of `rpcfw run --probes` when the server runs in a single process.
 
 The probes have their own thread, so that ``/livez`` answers even while an import or a lifespan blocks the main thread.
 """
@@ -19,7 +19,7 @@ from rpcfw.probes import Check, ServerChecks, probe_pages
 class ProbeThread:
     """A context manager that serves health probes from a thread.
 
-    Outside of `checking`, the process is reported as alive but not ready.
+    Outside the `checking` context, the process is reported as alive but not ready.
 
     Args:
         listen: The host and port.
@@ -50,7 +50,7 @@ class ProbeThread:
 
     @contextlib.contextmanager
     def checking(self, checks: ServerChecks) -> Iterator[None]:
-        """Use `checks` to answer probes. They run on the current event loop, so probes time out if it is blocked."""
+        """Answer probes by running `checks` on the current event loop. Probes time out while the loop is blocked."""
         with checks.measuring_lag():
             self._serving = checks, asyncio.get_running_loop()
             try:

@@ -103,7 +103,7 @@ class Registrations:
         return ServerChecks(self._server, [membership for _, membership in self._memberships])
 
     async def answer_probes(self) -> None:
-        """Serve probes on the running event loop until this context exits, if they are enabled."""
+        """If health probes are enabled, serve them on the running event loop until this context exits."""
         if listen := self._options.probes:
             from rpcfw.probes import Probes
 
@@ -160,7 +160,7 @@ def probe_errors(listen: str) -> Iterator[None]:
 
 
 def labels_of(pairs: Sequence[str]) -> dict[str, str]:
-    """Parse labels written as ``key=value``. Raises CommandError for anything else."""
+    """Parse ``key=value`` labels. Raises CommandError if a label has a different format."""
     for pair in pairs:
         if not pair.partition("=")[0] or "=" not in pair:
             raise CommandError(f"--label {pair!r} is not key=value", Exit.USAGE)

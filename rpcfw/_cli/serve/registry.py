@@ -73,7 +73,7 @@ def run(
 
 
 def _peers(options: PeerOptions) -> list[str]:
-    """Parse the addresses of the peers. Raises CommandError."""
+    """Parse the addresses in ``--peers``. Raises CommandError if they are invalid."""
     texts = [text.strip() for text in options.peers.split(",") if text.strip()]
     if not texts:
         for name in ("data", "advertise"):
@@ -101,7 +101,7 @@ def _peers(options: PeerOptions) -> list[str]:
 
 
 def _url(text: str) -> str:
-    """Complete the URL of a peer: ``10.0.0.5`` becomes ``tcp://10.0.0.5:7400``."""
+    """Expand a peer's address to a full URL. For example, ``10.0.0.5`` becomes ``tcp://10.0.0.5:7400``."""
     if "://" in text:
         return text
     has_port = ":" in text.rpartition("]")[2] if "[" in text else ":" in text

@@ -105,7 +105,7 @@ def serve(
     """Run an event loop in this thread and serve until shutdown.
 
     Args:
-        options: The target and its settings.
+        options: The application to serve and its settings.
         on_serving: Called once the server accepts calls.
         shutdown: Handles stop requests.
         claim: Reserves shared ports. Set only in workers.
@@ -163,7 +163,9 @@ def loop_factory(wanted: bool | None) -> Callable[[], asyncio.AbstractEventLoop]
         import uvloop
     except ImportError:
         if wanted:
-            raise CommandError("uvloop is not installed; pip install uvloop, or leave out --uvloop") from None
+            raise CommandError(
+                "uvloop is not installed; run `pip install uvloop`, or omit --uvloop"
+            ) from None
         return asyncio.new_event_loop
     return uvloop.new_event_loop
 
@@ -177,7 +179,7 @@ async def serve_opened(
     claim: ClaimPorts | None = None,
     probes: ProbeThread | None = None,
 ) -> None:
-    """Open the target and serve it until the server has shut down."""
+    """Open the application's resources and run its server until shutdown is complete."""
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)

@@ -35,7 +35,7 @@ def hint_of(server: Server) -> str:
 
 
 def tls_options(listen: Sequence[str]) -> str:
-    """Return the TLS options that a client command needs, as far as they can be inferred from the server's files."""
+    """Return the TLS command line options for connecting to the server, inferred from its certificate files."""
     for endpoint in map(Endpoint.parse, listen):
         if endpoint.scheme != "tls":
             continue
@@ -51,7 +51,7 @@ def tls_options(listen: Sequence[str]) -> str:
 def _login_options(middleware: Iterable[Any]) -> str:
     """Return the token option if the server uses token authentication.
 
-    Public methods need it too, because commands request the schema first.
+    The option is required even for public methods, because the command line client fetches the schema first.
     """
     middleware = list(_each(middleware))
     logins = [wrap for wrap in middleware if isinstance(wrap, Login)]

@@ -43,9 +43,12 @@ _running_hooks = threading.RLock()
 
 
 class Shutdown:
-    """Drains the server on the first stop request, and exits on a second request or if draining takes too long.
+    """Coordinates graceful shutdown.
 
-    Enter it in the main thread before importing user code. From then on, SIGTERM and SIGINT are stop requests.
+    The first stop request drains the server. The process exits on a second request, or if draining takes too long.
+
+    Enter this context manager in the main thread before importing user code. SIGTERM and SIGINT are then handled as
+    stop requests.
 
     Args:
         tell: Prints status messages.
@@ -83,7 +86,7 @@ class Shutdown:
         return self._asked_at is not None
 
     def begin(self) -> None:
-        """Make stop requests cancel the current task, so that it can close its resources.
+        """Handle future stop requests by cancelling the current task, so that the task can close its resources.
 
         Before this is called, a stop request exits the process.
         """
@@ -92,7 +95,7 @@ class Shutdown:
         self._signals.take_over()
 
     def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
-        """Make stop requests drain `server`.
+        """Handle future stop requests by shutting down `server` gracefully.
 
         If `has_lifespan` is true, the lifespan is closed even on a forced exit.
         """
@@ -106,11 +109,11 @@ class Shutdown:
         return max(left_s, PATIENCE_S)
 
     async def finished(self) -> None:
-        """Wait for the end of the drain, if one has started."""
+        """If the server is draining, wait until it has finished."""
         await asyncio.gather(*self._ending)
 
     def end(self, code: int = 0) -> None:
-        """Prepare to exit after everything has closed, giving other threads the rest of the grace period.
+        """Prepare the process to exit after cleanup. Other threads may run until the grace period ends.
 
         Args:
             code: The exit code to use if the threads do not finish in time.

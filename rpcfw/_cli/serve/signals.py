@@ -55,8 +55,9 @@ def _ignore_stop_signals() -> None:
 class SignalListener:
     """A context manager that calls `hear` from a dedicated thread for each stop signal.
 
-    Enter it in the main thread. Stop signals then have no other effect, and none are lost. Handlers are installed
-    because PID 1 in a container ignores signals that have none. A forked child gets the previous handlers back.
+    Enter the context in the main thread. While it is active, every stop signal goes to `hear` and has no other effect.
+    Signal handlers are also installed, because PID 1 in a container ignores signals without a handler. The previous
+    handlers are restored in a forked child.
 
     Attributes:
         hear: The callback, which may be replaced.
@@ -104,7 +105,7 @@ class SignalListener:
             os.close(descriptor)
 
     def take_over(self) -> bool:
-        """Reclaim the wakeup descriptor, which the event loop replaces when it starts, and reinstall the handlers.
+        """Restore the signal wakeup descriptor and the signal handlers. Starting an event loop replaces the descriptor.
 
         Other signals are still forwarded to the event loop. Call this in the main thread. Returns whether the
         descriptor had been replaced.

@@ -56,7 +56,7 @@ class SourceWatch:
         self._seen: dict[Path, tuple[int, ...]] = {}
 
     def add(self, files: Iterable[str]) -> None:
-        """Watch the folders of these files as well."""
+        """Start watching the directories that contain the given files."""
         new = {Path(file).resolve().parent for file in files} - self.folders
         self.folders |= new
         self._seen.update(_found_in(new))
@@ -80,7 +80,7 @@ class SourceWatch:
                 waiting.cancel()
 
     async def changed(self) -> list[str]:
-        """Wait for files to change and then settle. Return the names of the changed files."""
+        """Wait until files have changed and no further changes occur. Return the names of the changed files."""
         while True:
             await asyncio.sleep(POLL_S)
             found = dict(_found_in(self.folders))

@@ -107,8 +107,8 @@ class Supervisor:
         """Reserve the ports of all workers, before any of them listens.
 
         Raises:
-            CommandError: these endpoints cannot be shared, or clients of a registry could not connect to them.
-            OSError: a port is taken.
+            CommandError: If the endpoints cannot be shared, or would be unreachable for clients of the registry.
+            OSError: If a port is already in use.
         """
         endpoints = without_overlap([Endpoint.parse(url) for url in listen])
         reserved = [
@@ -203,7 +203,7 @@ class Supervisor:
                     await self._ending.wait()
 
     def _restart(self, names: Sequence[str]) -> None:
-        """Drain the worker so that it is replaced."""
+        """Restart a worker by shutting it down gracefully. The supervisor then starts a replacement."""
         say(f"{', '.join(names)} changed: restarting")
         for worker in self._workers:
             worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
@@ -263,7 +263,7 @@ class Supervisor:
         worker.order(Order(listen=self._options.listen))
 
     async def _follow_status(self, worker: WorkerProcess) -> None:
-        """Record each status that a worker reports, and report or kill it when it hangs."""
+        """Record a worker's status updates. If the worker hangs, print a warning, or kill it after the timeout."""
         loop, missed, hangs = asyncio.get_running_loop(), 0, False
         reading = loop.create_task(worker.line())
         try:
@@ -307,7 +307,7 @@ class Supervisor:
         return True
 
     def _fail(self, error: Exception) -> None:
-        """Shut down because of an error, which `run` then raises."""
+        """Record an error and start the shutdown. `run` raises the error afterwards."""
         if self._failure is None:
             self._failure = error
         self._stop(self._grace_s)
@@ -356,7 +356,7 @@ class Supervisor:
             worker.order(Order(drain_s=grace_s))
 
     def _check_exit(self, worker: WorkerProcess, code: int) -> None:
-        """Check a worker's exit code during shutdown. A worker that was still starting is terminated by the signal."""
+        """Check a worker's exit code during shutdown. Termination by the stop signal is normal during startup."""
         if code not in (0, -signal.SIGTERM) and not self._code:
             say(f"{worker} {exit_reason(code)} while draining")
             self._code = Exit.FAILED

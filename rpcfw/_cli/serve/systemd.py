@@ -13,7 +13,7 @@ _TIMEOUT_S = 1.0
 
 
 def notify(state: str) -> None:
-    """Send a state to the service manager, if there is one. A failure is printed and does not stop the server."""
+    """Send a status notification if the process runs under systemd. Errors are printed but do not stop the server."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return

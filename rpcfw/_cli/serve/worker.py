@@ -28,7 +28,7 @@ from rpcfw.transport.forks import close_on_fork
 
 
 def main(descriptor: str, options_json: str) -> None:
-    """Serve until the supervisor orders a shutdown or dies."""
+    """Run the worker's server until the supervisor requests a shutdown or exits."""
     options = RunOptions(**json.loads(options_json))
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
@@ -87,7 +87,7 @@ async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) 
 
 
 def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdown: Shutdown) -> None:
-    """Execute the supervisor's orders to listen, drain or exit. Also drain if the supervisor dies."""
+    """Handle the supervisor's listen, drain and exit commands. Shut down gracefully if the supervisor dies."""
     # If the supervisor died before it had read everything, the link is reset instead of closed.
     with contextlib.suppress(OSError), link.makefile("rb") as lines:
         for line in lines:

@@ -36,7 +36,7 @@ class PortRequest(_Message):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sources(_Message):
-    """The source files that a worker has imported, or where its import failed. Sent with ``--reload`` only."""
+    """A message listing the source files that a worker imported or failed to import. Sent only with ``--reload``."""
 
     files: Sequence[str]
 
@@ -46,10 +46,10 @@ class WorkerStatus(_Message):
     """The status of a worker. Sent when it starts to serve, and after each change.
 
     Attributes:
-        hint: an example command line.
-        services: names and versions.
-        unhealthy: the names of the services that are not healthy.
-        grace_s: the grace period of the worker's server, in seconds.
+        hint: An example command for calling the server.
+        services: The names and versions of the worker's services.
+        unhealthy: The names of the services that are not healthy.
+        grace_s: The grace period of the worker's server, in seconds.
     """
 
     hint: str

@@ -32,7 +32,7 @@ class WorkerProcess:
 
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
-        """Start a worker in a new interpreter. Do not call this concurrently, because it blocks signals."""
+        """Start a worker in a new interpreter. This temporarily blocks signals, so calls must not overlap."""
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs, blocked():
@@ -61,7 +61,7 @@ class WorkerProcess:
         return line
 
     def order(self, order: Order) -> None:
-        """Send an order over the control socket. Signals are not used, because other programs may send them too."""
+        """Send a command to the worker over the control socket, which other programs cannot use, unlike signals."""
         with contextlib.suppress(OSError):  # the worker has ended
             self._link.send(order.to_line())
 
