@@ -31,14 +31,17 @@ class Crashed(Exception):
 
 
 class PowerLoss(asyncio.CancelledError):
-    """Unwinds code that has reached a crash point. Its cleanup cannot affect the disk or the network."""
+    """Raised to abort code that has reached a crash point.
+
+    Any cleanup code that runs as the stack unwinds cannot affect the disk or the network.
+    """
 
 
 class Watcher(Protocol):
-    """Receives the events of hosts."""
+    """The interface through which hosts report events and errors to the simulation."""
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
-        """Record an event of a host."""
+        """Record a host event in the trace."""
 
     def failed(self, host: str, error: BaseException) -> None:
         """Handle an error raised by a host's main function."""
@@ -47,7 +50,7 @@ class Watcher(Protocol):
         """Handle an undeclared error raised by a handler on a host."""
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that makes the attempts of a client on a host."""
+        """Wrap the handler that sends call attempts for a client on a host."""
         ...
 
 
@@ -60,7 +63,7 @@ class Life:
         dead: whether the host has lost power. The loop no longer runs its code.
         mains: the tasks that were started on the host from outside.
         results: the futures for the results of those tasks.
-        left: objects to discard without running their code.
+        left: the objects to discard after a crash, without running their cleanup code.
     """
 
     def __init__(self, host: Host, disk: Disk) -> None:
@@ -80,7 +83,7 @@ class Life:
         return self.host.name
 
     def reach(self, point: str) -> None:
-        """Handle the host's code reaching a `crash_point`."""
+        """Notify the host that its code has reached a `crash_point`."""
         if not self.dead and point in self.host._armed:
             self.host.reach(point)
 
@@ -90,7 +93,7 @@ class Life:
             self.host.raised(error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that makes the attempts of a client on this host."""
+        """Wrap the handler that sends call attempts for a client on this host."""
         return self.host.around_attempts(handler, client)
 
     def local(self, true_s: float, /) -> float:
@@ -148,7 +151,7 @@ class Host:
     def disk(self) -> Disk:
         """The host's disk.
 
-        Synced data survives a crash, but the host's code must get this property again afterwards.
+        Synced data survives a crash, but the host's code must read `host.disk` again after a restart.
         """
         life = current_host()
         return life.disk if isinstance(life, Life) and life.host is self else self._disk
@@ -240,7 +243,7 @@ class Host:
         del tasks  # so that no other reference is left
         discard(closing, kept)
         for result in [*life.results]:
-            if not result.done():  # one that has just ended is only removed in the next turn
+            if not result.done():  # a finished task is only removed in the next iteration
                 result.set_exception(Crashed(f"{self.name} crashed"))
                 result.exception()  # mark the exception as retrieved
 
@@ -261,7 +264,7 @@ class Host:
         return crashed
 
     def reach(self, point: str) -> None:
-        """Handle the host's code reaching a crash point. Raises `PowerLoss` if `crash_at` was called for it."""
+        """Called when the host's code reaches a crash point. Raises `PowerLoss` if `crash_at` armed that point."""
         waiting = [crashed for crashed in self._armed.pop(point, ()) if not crashed.done()]
         life = self._life
         if life is None or not waiting:
@@ -276,7 +279,7 @@ class Host:
         self._watcher.raised(self.name, error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that makes the attempts of a client on this host."""
+        """Wrap the handler that sends call attempts for a client on this host."""
         return self._watcher.around_attempts(handler, client)
 
     def _crash_at_point(self, waiting: list[asyncio.Future[None]]) -> None:
@@ -296,9 +299,11 @@ class Host:
             RuntimeError: if the host is already up or has no main function.
         """
         if self._life is not None:
-            raise RuntimeError(f"{self.name} is up; crash() or stop() it first")
+            raise RuntimeError(
+                f"{self.name} is already running; call `crash()` or `stop()` before restarting it"
+            )
         if self._main is None:
-            raise RuntimeError(f"{self.name} has no main function; call run(main) first")
+            raise RuntimeError(f"{self.name} has no main function; call `run(main)` first")
         self._watcher.saw("restart", self.name)
         return self.run(self._main)
 
@@ -338,7 +343,7 @@ class Host:
     def _check_outside(self, life: Life, what: str) -> None:
         if current_host() is life:
             raise RuntimeError(
-                f"{self.name} cannot {what} itself: call {what}() from outside, such as the scenario"
+                f"{self.name} cannot {what} itself: call {what}() from outside the host, such as from the scenario"
             )
 
 

@@ -1,6 +1,7 @@
 """Finds a scenario by name, runs it with one seed, and describes the outcome.
 
-A scenario is an async function that takes a `Simulation`. `seeds` runs many of them, in other processes.
+A scenario is an async function that takes a `Simulation`. The `seeds` module runs a scenario with many seeds in worker
+processes.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ def play(scenario: Scenario, seed: int) -> Played:
 def many_runs() -> Iterator[Callable[[], object]]:
     """Prepare for many consecutive runs, and yield a function that collects garbage between them.
 
-    Existing objects are frozen, so collection stays fast in a process with many modules.
+    Existing objects are excluded with `gc.freeze`, so collection stays fast in a process with many modules.
     """
     gc.freeze()
     try:
@@ -146,7 +147,7 @@ def in_words(error: BaseException) -> str:
 
 
 def _fits(value: Any, module: ModuleType) -> bool:
-    """Whether this looks like a scenario, and is defined in that module."""
+    """Return whether an object looks like a scenario function and is defined in the given module."""
     if not inspect.iscoroutinefunction(value) or value.__module__ != module.__name__:
         return False
     return len(signature_of(value).parameters) == 1

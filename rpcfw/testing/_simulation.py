@@ -144,7 +144,7 @@ class Simulation:
         self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
-        """Remove a host's crash points, restart the host if it is down, and return whether it was down."""
+        """Disarm a host's crash points. If the host is down, restart it and return True."""
         for crashed in self._waiting.pop(host, ()):
             crashed.cancel()
         was_down = not self.hosts[host].is_up
@@ -177,7 +177,7 @@ class Simulation:
         self.hosts[host].drift(rate)
 
     def lossy(self, probability: float) -> None:
-        """Drop additional messages on the whole network with this probability. Pass 0 to stop."""
+        """Drop each message on the network with this probability, on top of the normal loss. Pass 0 to stop."""
         self.network.lossy(probability)
 
     def duplicate_calls(self, probability: float, after_s: Delay | float = LATER_S) -> None:
@@ -187,11 +187,11 @@ class Simulation:
         call or its client.
         """
         if not 0 <= probability <= 1:
-            raise ValueError(f"probability={probability!r} must be 0.0 to 1.0")
+            raise ValueError(f"probability={probability!r} must be between 0.0 and 1.0")
         self._duplicates.probability, self._duplicates.after_s = probability, after_s
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that makes the attempts of a client on a host; see `duplicate_calls`."""
+        """Wrap the handler that sends a client's call attempts, so that `duplicate_calls` can duplicate them."""
         return self._duplicates.around_attempts(handler, client)
 
     def record(self, kind: str, host: str, text: str = "") -> None:
@@ -199,7 +199,7 @@ class Simulation:
         self.trace.record("note", host, f"{kind}: {text}" if text else kind)
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
-        """Record an event of a host."""
+        """Record a host event in the trace."""
         self.trace.record(kind, host, text)
 
     def failed(self, host: str, error: BaseException) -> None:

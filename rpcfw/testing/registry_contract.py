@@ -136,7 +136,7 @@ async def a_watch_before_any_registration_shows_nobody(place: Place) -> None:
 
 
 async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
-    """Check that a registration appears with all of its fields, and disappears when its block exits."""
+    """Check that a registration appears with all of its fields, and disappears when its `register` block exits."""
     entry = registration(weight=30)
     async with watching(place) as (registry, watch):
         await watch.until()
@@ -186,7 +186,7 @@ async def two_services_do_not_mix(place: Place) -> None:
 
 
 async def another_weight_or_label_is_a_change(place: Place) -> None:
-    """Check that a new registration replaces an earlier one of the same endpoint, and outlasts it."""
+    """Check that a new registration replaces an earlier one for the same endpoint, and remains after that one ends."""
     async with opened(place) as server, watching(place) as (_, watch):
         before, after = contextlib.AsyncExitStack(), contextlib.AsyncExitStack()
         async with after, before:
@@ -296,13 +296,16 @@ async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
 
 
 async def closing_ends_watches_and_leaves_no_task(place: Place) -> None:
-    """Check that closing a registry ends waiting, idle and later watches, and leaves no tasks."""
+    """Check that closing a registry ends all of its watches and leaves no tasks running.
+
+    This covers watches that are waiting, watches that are idle, and watches that are started after closing.
+    """
     async with opened(place) as server, server.register(registration()):
         await _closing_ends_watches(place, 1)
 
 
 async def closing_takes_back_what_is_registered(place: Place) -> None:
-    """Check that closing a registry deregisters its servers, and that their blocks then exit without an error."""
+    """Check that closing a registry deregisters its servers, and that their `register` blocks still exit cleanly."""
     async with watching(place) as (_, watch):
         server = place.open()
         async with server.register(registration()):

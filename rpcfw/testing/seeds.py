@@ -80,7 +80,7 @@ class Sweep:
 
     @property
     def playing(self) -> list[int]:
-        """The seeds that are running now."""
+        """The seeds that are currently running."""
         return sorted(worker.seed for worker in self._workers.values())
 
     def __iter__(self) -> Iterator[SeedOutcome]:
@@ -106,14 +106,14 @@ class Sweep:
                 worker.end()
 
     def _patience_s(self) -> float | None:
-        """Return the time until the oldest run reaches its limit, or None if there is no limit."""
+        """Return the seconds until the oldest run reaches its time limit, or None if there is no limit."""
         if self.limit_s == math.inf:
             return None
         longest_s = max(worker.took_s() for worker in self._workers.values())
         return max(0.0, self.limit_s - longest_s) + _LATE_S
 
     def _fill(self) -> bool:
-        """Start workers as needed, and return whether any is running."""
+        """Start workers as needed, and return whether any worker is running a seed."""
         while len(self._workers) < self.jobs and (seed := next(self._seeds, None)) is not None:
             worker = _Worker(self.target)
             worker.begin(seed)
@@ -204,7 +204,7 @@ class _Worker:
         """Send a seed to the worker, which may still be starting."""
         self.seed = seed
         self._began_s = time.monotonic()
-        with contextlib.suppress(BrokenPipeError):  # `take` reports its death
+        with contextlib.suppress(BrokenPipeError):  # `take` reports that the worker died
             self.connection.send_bytes(json.dumps(seed).encode())
 
     def took_s(self) -> float:
@@ -212,7 +212,7 @@ class _Worker:
         return time.monotonic() - self._began_s
 
     def take(self) -> SeedOutcome | None:
-        """Read one message and return its outcome, or None if it only signals readiness."""
+        """Read one message from the worker and return the outcome in it, or None if it is only a ready signal."""
         try:
             message: dict[str, Any] = json.loads(self.connection.recv_bytes())
         except (EOFError, ConnectionResetError):

@@ -1,7 +1,7 @@
 """SQLite databases on a simulated disk, for programs that use the standard library's `sqlite3`.
 
 `connect` returns a connection like ``sqlite3.connect(name, isolation_level=None)``, with the methods that most programs
-need, so that the same code runs in production and in simulations. With apsw use `DiskVFS`.
+need, so that the same code runs in production and in simulations. If your program uses apsw, use `DiskVFS` instead.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ def _counts_rows(sql: str) -> bool:
 
 @contextlib.contextmanager
 def _errors_of_sqlite3() -> Iterator[None]:
-    """Convert errors to those of `sqlite3`."""
+    """Convert apsw exceptions raised in the block to their `sqlite3` equivalents."""
     try:
         yield
     except apsw.Error as error:

@@ -59,7 +59,7 @@ class Arrow(NamedTuple):
 
 
 def arrows_of(events: Sequence[Event]) -> list[Arrow]:
-    """Return an arrow for each message, ordered by first row. A duplicated message has two arrows."""
+    """Return an arrow for each message, sorted by the row in which it starts. A duplicated message has two arrows."""
     sent: dict[Detail, int] = {}
     ended: set[Detail] = set()
     arrows: list[Arrow] = []

@@ -115,7 +115,9 @@ def test_a_history_without_a_format_is_loaded_checked_and_saved_with_one(tmp_pat
 def test_a_history_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text((FORMAT_0 / "history.jsonl").read_text() + '{"format": 2, "who": "c1"}\n')
-    with pytest.raises(HistoryError, match="line 8: written by a newer rpcfw: its format is 2"):
+    with pytest.raises(
+        HistoryError, match="line 8: this history was written by a newer rpcfw: its format is 2"
+    ):
         History.load(path)
 
 

@@ -416,12 +416,12 @@ def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
     [
         (
             Operation("a", "write", "x", [1], None, "ok", 0, 1),
-            "neither txn [steps], append [element] nor read []",
+            "use `txn [steps]`, `append [element]` or `read []`",
         ),
         (Operation("a", "read", "x", [], "text", "ok", 0, 1), "read 'text', which is not a list"),
         (
             Operation("a", "txn", None, [["w", "x", 1]], [["w", "x", 1]], "ok", 0, 1),
-            "['w', 'x', 1] is neither",
+            "['w', 'x', 1] is not a valid step",
         ),
         (Operation("a", "txn", None, [["r", "x", None]], None, "ok", 0, 1), "its 1 steps with the reads"),
         (Operation("a", "txn", None, [["r", "x", None]], [["r", "y", []]], "ok", 0, 1), "has ('r', 'y', ())"),

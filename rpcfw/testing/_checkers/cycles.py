@@ -1,7 +1,7 @@
 """The dependency graph of transactions, and detection of the cycles that Adya defines.
 
-The graph only has node numbers and edge types; `list_append` knows what the transactions did. The cycle types are from
-Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
+The graph only stores node numbers and edge types; the `list_append` module maps them to transactions. The cycle types
+are from Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Cycle:
 
 
 class Graph:
-    """A graph of numbered nodes; between two nodes there may be an edge of each kind."""
+    """A dependency graph with numbered nodes. Two nodes can be connected by one edge of each type."""
 
     def __init__(self, size: int) -> None:
         self.after: list[dict[int, int]] = [{} for _ in range(size)]
@@ -51,7 +51,10 @@ class Graph:
         self.after[first][second] = self.after[first].get(second, 0) | kind
 
     def cycles(self) -> Iterator[Cycle]:
-        """Yield a short cycle of each type per strongly connected component. G2 is only reported if no other is."""
+        """Yield a short cycle of each type for each strongly connected component.
+
+        A G2 cycle is only reported if the component has no cycle of another type.
+        """
         for scc in self._components(range(len(self.after)), FLOW | RW):
             if len(scc) > 1:
                 yield from self._cycles_in(scc)
@@ -76,7 +79,7 @@ class Graph:
     def _edges(
         self, nodes: Iterable[int], within: set[int], needed: int, unless: int
     ) -> list[tuple[int, int]]:
-        """Return the edges of type `needed` whose nodes are not also connected by a type in `unless`."""
+        """Return the edges of type `needed`, excluding node pairs that also have an edge of a type in `unless`."""
         return [
             (first, second)
             for first in nodes
@@ -110,7 +113,10 @@ class Graph:
     def _shortest(
         self, kind: CycleKind, edges: list[tuple[int, int]], within: set[int], mask: int
     ) -> Cycle | None:
-        """Return the shortest cycle through one of `edges` and back over `mask`. Only some edges are tried."""
+        """Return the shortest cycle that starts with one of `edges` and continues along edges of the types in `mask`.
+
+        Only some of the starting edges are tried.
+        """
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:
             path = self._path(second, first, within, mask)
@@ -142,7 +148,7 @@ class Graph:
         return path[::-1]
 
     def _components(self, nodes: Iterable[int], mask: int, within: set[int] | None = None) -> list[list[int]]:
-        """Return the strongly connected components over edges in `mask`, in reverse topological order."""
+        """Return the strongly connected components in reverse topological order, using the edge types in `mask`."""
         number: dict[int, int] = {}
         low: dict[int, int] = {}
         open_nodes: list[int] = []

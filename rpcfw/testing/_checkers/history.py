@@ -1,7 +1,7 @@
 """Records the operations of clients, with their results and times, as JSON lines.
 
-The checkers decide whether a history is consistent. The format is modelled on Jepsen's histories, but has a call and
-its return on one line.
+The checkers decide whether a history is consistent. The format is modelled on Jepsen's histories, but stores a call and
+its return on the same line.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FORMAT = 1
 
 
 class HistoryError(ValueError):
-    """Raised when a line of a history is invalid."""
+    """Raised when a line of an operation history is invalid."""
 
 
 def _no_clock() -> float:
@@ -35,7 +35,7 @@ def _no_clock() -> float:
 
 @dataclass(slots=True)
 class Operation:
-    """One operation of one client. Its status is "unknown" until you call `ok` or `fail`.
+    """A client operation in a `History`. Its status is "unknown" until you call `ok` or `fail`.
 
     Attributes:
         key: the key that the operation accesses, or None if it accesses several. Checkers split a history by key.
@@ -109,8 +109,8 @@ class Operation:
             written = members.pop("format", 0)
             if not isinstance(written, int) or written > FORMAT:
                 raise HistoryError(
-                    f"written by a newer rpcfw: its format is {written!r}, and this version reads up to {FORMAT}; "
-                    "update rpcfw"
+                    f"this history was written by a newer rpcfw: its format is {written!r}, "
+                    f"but this version only reads formats up to {FORMAT}; update rpcfw"
                 )
         if not isinstance(members, dict) or set(members) != set(FIELDS):
             names = sorted(members) if isinstance(members, dict) else type(members).__name__
@@ -174,7 +174,7 @@ class History:
         return (operation.as_line() for operation in self.operations)
 
     def save(self, path: str | Path) -> None:
-        """Write the history to a file of JSON lines, which is overwritten."""
+        """Write the history to a file as JSON lines, overwriting any existing file."""
         with Path(path).open("w", encoding="utf-8", newline="\n") as file:
             file.writelines(f"{operation.as_stored_line()}\n" for operation in self.operations)
 
@@ -255,12 +255,12 @@ def _encode(value: Any, operation: Operation) -> str:
         return json.dumps(value, allow_nan=False)
     except (TypeError, ValueError) as error:
         raise HistoryError(
-            f"{operation.op!r} of {operation.client!r} is not JSON serializable: {error}"
+            f"the operation {operation.op!r} of {operation.client!r} is not JSON serializable: {error}"
         ) from error
 
 
 def _copy(value: Any) -> Any:
-    """Copy a value, because the caller may modify it later."""
+    """Return a copy of a value, so that later changes by the caller do not affect the history."""
     if isinstance(value, list | tuple):
         return [_copy(part) for part in value]
     if isinstance(value, dict):

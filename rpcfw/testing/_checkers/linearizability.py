@@ -26,7 +26,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Counterexample:
-    """Operations on one key that have no valid order, regardless of the other operations.
+    """A set of operations on one key that cannot be linearized, regardless of the other operations.
 
     Attributes:
         operations: the conflicting operations, in call order.
@@ -80,7 +80,8 @@ def check_kv(
 
     Args:
         history: the read, write, cas and delete operations to check.
-        max_configurations: limits memory use. A key that needs more is reported as undecided.
+        max_configurations: the maximum number of search states per key, which limits memory use. A key that exceeds
+            the limit is reported as undecided.
 
     Returns:
         A result that is truthy if the history is linearizable. Print it to see the counterexamples.
@@ -99,7 +100,8 @@ def check_linearizable(
     Args:
         history: the operations to check.
         model: the sequential behaviour of one key.
-        max_configurations: limits memory use. A key that needs more is reported as undecided.
+        max_configurations: the maximum number of search states per key, which limits memory use. A key that exceeds
+            the limit is reported as undecided.
 
     Returns:
         A result that is truthy if the history is linearizable. Print it to see the counterexamples.
@@ -142,7 +144,10 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
         return linearizable is False
 
     by_return = sorted((operation for operation in part if operation.status == "ok"), key=return_time)
-    low, high = 1, len(by_return)  # the prefix of `high` returns has no order, that of `low - 1` may have one
+    low, high = (
+        1,
+        len(by_return),
+    )  # the first `high` returns have no valid order; the first `low - 1` may have one
     while low < high and budget[0] > 0:
         middle = (low + high) // 2
         if wrong(*_prefix(part, by_return, middle)):
@@ -171,7 +176,10 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
 def _prefix(
     part: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
-    """Return the completed operations (in return order) and the unknown ones, as of the `count`-th return."""
+    """Return the history up to the `count`-th return, as its completed and its unknown operations.
+
+    The completed operations are sorted by return time.
+    """
     end = return_time(by_return[count - 1])
     known = by_return[:count]
     returned = set(map(id, known))

@@ -1,8 +1,8 @@
-"""Checks whether transactions that append to lists and read them are serializable, and explains why not.
+"""Checks whether list-append transactions are serializable, and explains any anomalies.
 
-A read shows all earlier appends in their order. So the versions of a key follow from its reads, and the dependencies
-between transactions from the versions. After Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999). The graph
-and its cycles are in `cycles`, the form of transactions in `transactions`.
+A read returns all earlier appends in order, so the reads of a key reveal its version order. The dependencies between
+transactions are derived from that order. Based on Elle (Kingsbury and Alvaro, VLDB 2020) and Adya's thesis (1999). The
+`cycles` module finds dependency cycles, and the `transactions` module parses transactions.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _MEANING = {
 
 @dataclass(frozen=True)
 class Anomaly:
-    """One anomaly, with its transactions and an explanation."""
+    """A serializability anomaly, with the transactions involved and an explanation."""
 
     kind: Kind
     transactions: tuple[Operation, ...]
@@ -65,7 +65,10 @@ class Anomaly:
 
 @dataclass(frozen=True)
 class Report:
-    """The result of a serializability check of `checked` operations. It is truthy if there are no anomalies."""
+    """The result of a serializability check. It is truthy if there are no anomalies.
+
+    `checked` is the number of operations that were checked.
+    """
 
     checked: int
     anomalies: tuple[Anomaly, ...]
@@ -196,7 +199,7 @@ class _Check:
                 record.reads.append(_Read(number, version, value))
 
     def _commit_seen(self, record: _KeyRecord) -> None:
-        """Mark unknown transactions as committed if another transaction read their writes."""
+        """Mark each transaction with an unknown outcome as committed if another transaction read its writes."""
         pending = {e: n for e, n in record.writer.items() if self.operations[n].status == "unknown"}
         if pending:
             for read in record.reads:
@@ -242,7 +245,7 @@ class _Check:
         return True
 
     def _depend(self, key: Key, record: _KeyRecord) -> None:
-        """Add the dependencies that follow from the key's versions."""
+        """Add the dependencies between transactions that the key's version order implies."""
         place = {element: at for at, element in enumerate(record.order)}
         self._check_parts(key, record, place)
         chain = [(e, record.writer[e]) for e in record.order if e in record.writer]
@@ -280,7 +283,7 @@ class _Check:
                 )
 
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
-        """Check that the appends of one transaction to a key are read in order, and none without the earlier ones."""
+        """Check that reads show each transaction's appends to a key in order and without gaps."""
         for number, elements in record.appends.items():
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
@@ -305,7 +308,10 @@ class _Check:
             self._found(Kind.G1B, [writer, read.reader], text)
 
     def _depend_on_time(self) -> None:
-        """Order each transaction after those that returned before its call. Transitive edges are omitted."""
+        """Add real-time dependencies, which order each transaction after those that returned before it started.
+
+        Transitive edges are omitted.
+        """
         events: list[tuple[float, int, int]] = []
         for number, operation in enumerate(self.operations):
             if self.committed[number]:
@@ -345,7 +351,10 @@ _UNREAD_LINKED = 64
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """Return, for each version length, the index of the next appended element or the end of the list."""
+    """Return a list that maps each position in a key's version order to the next element with a known writer.
+
+    Each entry is the index of that element, or the length of the order if there is none.
+    """
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):
         following[at] = at if record.order[at] in record.writer else following[at + 1]

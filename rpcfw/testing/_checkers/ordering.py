@@ -1,7 +1,8 @@
-"""Searches for an order of operations on one object that agrees with all results and with the clients' clocks.
+"""Searches for an order of the operations on one object that is consistent with their results and timestamps.
 
-Wing and Gong's algorithm ("Testing and verifying concurrent objects", 1993) with Lowe's memoisation ("Testing for
-linearizability", 2017). An object is described by a `Model`; histories, keys and results are in `linearizability`.
+This is Wing and Gong's algorithm ("Testing and verifying concurrent objects", 1993) with Lowe's memoisation ("Testing
+for linearizability", 2017). A `Model` describes the object. The `linearizability` module handles histories, keys and
+results.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ class Model(Protocol):
 class _Configuration(NamedTuple):
     """A search state: the operations that have been ordered so far, and the resulting model state.
 
-    It includes all known operations below `base`, the later ones in the bit mask `window`, and the unknown ones in the
-    bit mask `taken`. If the last one is unknown, `last` is true and `before` is the state before it.
+    Known operations with an index below `base` are all ordered. The bit mask `window` marks the later known operations
+    that are ordered, and `taken` marks the ordered operations with an unknown outcome. If the most recently ordered
+    operation has an unknown outcome, `last` is true and `before` is the model state before that operation.
     """
 
     base: int
@@ -55,11 +57,11 @@ class _Configuration(NamedTuple):
 
 
 class Search:
-    """A depth-first search for an order, without recursion.
+    """An iterative depth-first search for a valid order of operations.
 
-    Three rules keep the set of visited configurations small. A configuration that has failed also fails with more
-    unknown operations used up. An operation that only reads is ordered as soon as possible. An unknown operation is not
-    ordered if the next one overwrites its effect.
+    Three rules keep the set of visited configurations small. A configuration is skipped if it has already failed with
+    a subset of its unknown operations. A read-only operation is ordered as soon as possible. An unknown operation is
+    left out if the next operation overwrites its effect.
     """
 
     def __init__(
@@ -121,7 +123,10 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """Return the known operations that can come next, and the latest call time allowed for an unknown one."""
+        """Return the known operations that can be ordered next, and a time limit for unknown operations.
+
+        An operation with an unknown outcome can only come next if it was called by that time.
+        """
         found: list[int] = []
         first_return = math.inf
         index = base
@@ -167,7 +172,7 @@ class Search:
         return self.model.step(state, operation)
 
     def _needless(self, at: _Configuration, operation: Operation, after: Hashable) -> bool:
-        """Whether this operation overwrites the effect of the unknown one before it."""
+        """Return whether this operation overwrites the effect of the preceding operation, whose outcome is unknown."""
         return at.last and self._step(at.before, operation) == after
 
 
@@ -185,7 +190,10 @@ def return_time(operation: Operation) -> float:
 
 
 def _twins(operations: list[Operation]) -> list[int]:
-    """Return the index of each operation's previous identical one, or -1. Identical ones are tried in order."""
+    """Return, for each operation, the index of the previous identical operation, or -1 if there is none.
+
+    The search uses these indexes to try identical operations in one order only.
+    """
     last: dict[Hashable, int] = {}
     twins: list[int] = []
     for index, operation in enumerate(operations):

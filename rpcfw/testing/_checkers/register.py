@@ -1,6 +1,6 @@
-"""Register: the model of one key of a key-value store, with read, write, compare-and-set and delete.
+"""`Register`, the model of one key in a key-value store, with read, write, compare-and-set and delete.
 
-It describes operations that run one after another; `ordering` handles overlapping ones.
+The model describes sequential operations. The `ordering` module handles concurrent operations.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _ARGUMENTS = {"read": 0, "write": 1, "cas": 2, "delete": 0}
 
 
 class Held(NamedTuple):
-    """The value of a register; None if there is none."""
+    """The state of a register, which holds its value or None if it is empty."""
 
     value: Hashable
 

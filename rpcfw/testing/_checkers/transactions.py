@@ -13,7 +13,7 @@ Step = tuple[str, Key, Any]
 
 
 def read_steps(operation: Operation) -> list[Step]:
-    """Return all steps of a successful transaction, or only the appends of any other."""
+    """Return the steps of a transaction. If the transaction did not succeed, only its appends are returned."""
     if operation.op == "append" and len(operation.args) == 1:
         return [("append", freeze(operation.key), freeze(operation.args[0]))]
     if operation.op == "read" and not operation.args:
@@ -23,7 +23,9 @@ def read_steps(operation: Operation) -> list[Step]:
             else []
         )
     if operation.op != "txn":
-        raise ValueError(f"{operation} is neither txn [steps], append [element] nor read []")
+        raise ValueError(
+            f"{operation} is not a supported operation; use `txn [steps]`, `append [element]` or `read []`"
+        )
     asked = [_step(operation, part) for part in operation.args]
     if not _is_ok(operation):
         return [step for step in asked if step[0] == "append"]
@@ -34,14 +36,14 @@ def read_steps(operation: Operation) -> list[Step]:
     told = [_step(operation, part) for part in operation.result]
     for one, other in zip(asked, told, strict=True):
         if one[:2] != other[:2] or (one[0] == "append" and one != other):
-            raise ValueError(f"{operation}: asked for {one}, but the result has {other} in its place")
+            raise ValueError(f"{operation}: the requested step was {one}, but the result has {other}")
     return [(name, key, _list_read(operation, value) if name == "r" else value) for name, key, value in told]
 
 
 def _step(operation: Operation, part: Any) -> Step:
     if not isinstance(part, list | tuple) or len(part) != 3 or part[0] not in ("append", "r"):
         raise ValueError(
-            f'{operation}: {part!r} is neither ["append", key, element] nor ["r", key, null or the list]'
+            f'{operation}: {part!r} is not a valid step; use `["append", key, element]` or `["r", key, value]`'
         )
     name, key, value = part
     return name, freeze(key), freeze(value)
@@ -50,7 +52,7 @@ def _step(operation: Operation, part: Any) -> Step:
 def _list_read(operation: Operation, value: Any) -> tuple[Hashable, ...]:
     frozen = freeze(() if value is None else value)
     if not isinstance(frozen, tuple):
-        raise ValueError(f"{operation}: read {value!r}, which is not a list")
+        raise ValueError(f"{operation}: the operation read {value!r}, which is not a list")
     return cast("tuple[Hashable, ...]", frozen)
 
 

@@ -19,7 +19,7 @@ from rpcfw.testing._disk.inode import WRITEBACK_CHANGES, Inode, Truncate, Write
 
 
 class _NameChange(NamedTuple):
-    """A change of the directory: a name is removed or added, or both at once in a rename."""
+    """A directory change that adds a name, removes a name, or does both in a rename."""
 
     removed: str | None
     added: str | None
@@ -120,7 +120,7 @@ class Disk:
         return sorted(self._names)
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file atomically. An existing file of the new name is replaced."""
+        """Rename a file atomically. If a file with the new name exists, it is replaced."""
         inode = self._find(old)
         self.begin("rename", old)
         if old != new:
@@ -179,7 +179,10 @@ class Disk:
         return lost
 
     def close(self) -> None:
-        """Close all shared files when the simulation ends. C extensions may hide them from the garbage collector."""
+        """Close all shared files when the simulation ends.
+
+        C extensions may hold references to these files that the garbage collector cannot see.
+        """
         for shared in [*self.shared.values(), *(past() for past in self._past)]:
             if shared is not None:
                 shared.close()
@@ -191,7 +194,7 @@ class Disk:
         return self.powered
 
     def check_power(self, name: str) -> None:
-        """Raise OSError (EIO) if there is no power."""
+        """Raise `OSError` (EIO) if the disk has no power."""
         if not self.powered:
             raise OSError(errno.EIO, "the host of this disk has crashed and is still down", name)
 
@@ -200,7 +203,7 @@ class Disk:
         return self.fsync_lies > 0 and self._rng.random() < self.fsync_lies
 
     def begin(self, call: DiskCall, name: str = "", size: int = 0) -> None:
-        """Call the hook for an operation, then fail it at random according to `conditions`."""
+        """Start a disk operation: call `hook`, then raise a simulated I/O error with the configured probability."""
         if self.hook is not None:
             self.hook(DiskOperation(call, name, size))
         if self.conditions.failure and self._rng.random() < self.conditions.failure:
@@ -241,7 +244,7 @@ class Disk:
 
 
 class _Mounted(Disk):
-    """A disk as seen by its host between two crashes."""
+    """A view of a disk that stops working when its host next crashes."""
 
     __slots__ = ("_usable",)
 

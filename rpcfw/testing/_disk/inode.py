@@ -1,6 +1,6 @@
 """The contents of a simulated file: the cached data, the durable data, and the unsynced changes.
 
-Names and open files are in `disk`.
+The `disk` module handles file names and open files.
 """
 
 from __future__ import annotations
@@ -46,7 +46,11 @@ Change: TypeAlias = Write | Truncate
 
 
 class Inode:
-    """The content as programs see it (`cached`), as it is on the disk (`durable`), and the changes in between."""
+    """The contents of a simulated file.
+
+    `cached` is the data that reads return, `durable` is the data stored on the disk, and `unsynced` lists the writes
+    and truncations that have not been flushed yet.
+    """
 
     __slots__ = ("cached", "durable", "unsynced")
 
@@ -63,7 +67,7 @@ class Inode:
             self.write_back(WRITEBACK_CHANGES // 2)
 
     def write_back(self, changes: int) -> None:
-        """Write the oldest unsynced changes to the disk, up to this number."""
+        """Flush up to `changes` of the oldest unsynced changes to the disk."""
         for change in self.unsynced[:changes]:
             change.apply(self.durable)
         del self.unsynced[:changes]

@@ -42,7 +42,7 @@ atexit.register(_crashed_connections.clear)
 class DiskVFS(apsw.VFS):
     """An SQLite virtual file system (VFS) on a simulated disk, for use with apsw. Create a new one after each crash.
 
-    Before each change to a file, it passes one of these crash points: `sqlite write NAME`, `sqlite truncate NAME`,
+    Each change to a file is preceded by one of these crash points: `sqlite write NAME`, `sqlite truncate NAME`,
     `sqlite sync NAME` or `sqlite delete NAME`.
 
     Attributes:
@@ -63,7 +63,7 @@ class DiskVFS(apsw.VFS):
         super().__init__(self.name)
 
     def has_power(self) -> bool:
-        """Return whether the disk has had power ever since this VFS was created."""
+        """Return whether the disk has had uninterrupted power since this VFS was created."""
         return self._life == self._disk.life and self._disk.has_power()
 
     # ------------------------------------------------------------------------- the SQLite VFS interface
@@ -80,7 +80,7 @@ class DiskVFS(apsw.VFS):
             raise _sqlite_error(apsw.SQLITE_CANTOPEN, error) from error
 
     def xDelete(self, filename: str, syncdir: bool) -> None:
-        """Remove a file. Removing a journal commits its transaction."""
+        """Remove a file. If the file is a rollback journal, removing it commits the transaction."""
         crash_point(f"sqlite delete {filename}")
         if self.has_power():
             try:
@@ -197,7 +197,7 @@ class _File:
 class _Database(_File, apsw.VFSFile):
     """A database file, with locks and the shared memory for its write-ahead log.
 
-    SQLite uses an empty real file for both. The real file is replaced after each crash.
+    The locks and the shared memory are backed by an empty real file, which is replaced after each crash.
     """
 
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
@@ -232,7 +232,10 @@ class _Database(_File, apsw.VFSFile):
 
 
 class _Sharing:
-    """An empty real file that is locked in place of one on a simulated disk, and its connections."""
+    """An empty real file that SQLite locks on behalf of a simulated database file.
+
+    This object also tracks the connections to that database.
+    """
 
     def __init__(self) -> None:
         file, self.path = tempfile.mkstemp(prefix="rpcfw-sqlite-")
@@ -241,11 +244,14 @@ class _Sharing:
         weakref.finalize(self, os.unlink, self.path)
 
     def power_lost(self) -> None:
-        """Keep the connections, since they cannot be closed while the objects of a host are discarded."""
+        """Keep the connections alive after a power loss.
+
+        They cannot be closed while the crashed host's objects are being discarded.
+        """
         _crashed_connections.extend(self._connections())
 
     def close(self) -> None:
-        """Close all connections. SQLite keeps their files, which refer to the whole simulation."""
+        """Close all connections, which would otherwise keep the whole simulation in memory through their files."""
         for connection in self._connections():
             with contextlib.suppress(apsw.Error):  # SQLite notices that the disk has no power
                 connection.close(True)
@@ -260,7 +266,7 @@ def _no_power(name: str) -> OSError:
 
 
 def _sqlite_error(code: int, error: OSError) -> Exception:
-    """Convert an error of the disk to one of SQLite."""
+    """Convert a disk `OSError` to the corresponding SQLite exception."""
     converted = apsw.exception_for(apsw.SQLITE_FULL if error.errno == errno.ENOSPC else code)
     converted.args = (f"{error.strerror}: {error.filename}",)
     return converted

@@ -34,7 +34,10 @@ class SimStorage(SteppedStorage):
         self._waiting: deque[tuple[Steps[Any], asyncio.Future[Any]]] = deque()
 
     async def _run_steps(self, steps: Steps[T]) -> T:
-        """Run operations one at a time and to completion, as a thread would, even if the caller is cancelled."""
+        """Run queued storage operations one at a time, as a worker thread would.
+
+        Each operation runs to completion, even if its caller is cancelled.
+        """
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((steps, done))
         if len(self._waiting) == 1:
@@ -42,7 +45,7 @@ class SimStorage(SteppedStorage):
         return await done
 
     def _run_next_step(self) -> None:
-        """Run the next step of the first operation, and schedule the one after it."""
+        """Run the next step of the oldest queued operation, and schedule the following step."""
         while self._waiting:
             steps, done = self._waiting[0]
             try:
@@ -62,7 +65,7 @@ class SimStorage(SteppedStorage):
 
 
 class _Files:
-    """The system calls, on a simulated disk."""
+    """The file system calls that `SimStorage` needs, implemented on a simulated disk."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk

@@ -34,7 +34,7 @@ _PAUSE_S = 0.5
 
 
 class Duplicates:
-    """Sends duplicates of calls.
+    """Simulates duplicate delivery by sending some calls a second time.
 
     Attributes:
         probability: the probability that an attempt of a unary call is duplicated.
@@ -50,7 +50,7 @@ class Duplicates:
         self._is_sender = False
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that makes the attempts of a new client."""
+        """Wrap a new client's attempt handler so that its calls can be duplicated."""
         if self._is_sender or not isinstance(handler, RetryableHandler):
             return handler
         return _RepeatedAttempts(handler, client, self)
@@ -92,7 +92,7 @@ class Duplicates:
 
 
 class _RepeatedAttempts(RetryableHandler):
-    """Performs the attempts of one client and duplicates some of them."""
+    """A client's attempt handler that sends each call attempt and duplicates some attempts at random."""
 
     def __init__(self, handler: RetryableHandler, client: Client, duplicates: Duplicates) -> None:
         self._attempt = handler.attempt
@@ -137,7 +137,10 @@ class _RepeatedAttempts(RetryableHandler):
 
 
 class _SentCall:
-    """Captures the peer that a call is first sent to, and forwards all events to the call's traffic observer."""
+    """A traffic observer that records the first peer that a call is sent to.
+
+    It forwards all events to the call's original traffic observer.
+    """
 
     def __init__(self, traffic: Traffic | None, duplicate: Callable[[str], None]) -> None:
         self._traffic = traffic

@@ -1,7 +1,7 @@
 """Injects the faults of a schedule into a cluster and undoes them when they end.
 
-The nemesis handles timing and overlapping faults, and the cluster implements their effects. The name and the idea come
-from Jepsen.
+The `Nemesis` class handles timing and overlapping faults, and the cluster implements their effects. The name and the
+idea come from Jepsen.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class FaultTarget(Protocol):
         ...
 
     async def restart(self, host: str) -> None:
-        """Restart a host after a crash. Its network slowdown and clock drift remain."""
+        """Restart a host after a crash. Any network slowdown or clock drift stays in effect."""
         ...
 
     def pause(self, host: str) -> None:
@@ -51,7 +51,10 @@ class FaultTarget(Protocol):
         ...
 
     def partition(self, group_a: Group, group_b: Group, one_way: bool) -> None:
-        """Drop all messages between the groups, or only those from `group_a` if `one_way` is set. May be repeated."""
+        """Drop all messages between the groups, or only those from `group_a` if `one_way` is set.
+
+        This may be called again for groups that are already partitioned.
+        """
         ...
 
     def heal(self, group_a: Group, group_b: Group) -> None:
@@ -67,11 +70,11 @@ class FaultTarget(Protocol):
         ...
 
     def lossy(self, probability: float) -> None:
-        """Drop additional messages on the whole network with this probability. Pass 0 to stop."""
+        """Drop each message on the network with this probability, on top of the normal loss. Pass 0 to stop."""
         ...
 
     def record(self, kind: str, host: str, text: str) -> None:
-        """Record a fault in the trace; `host` is "" if it concerns the network or several hosts."""
+        """Record a fault in the trace. `host` is empty if the fault affects the network or several hosts."""
         ...
 
 
@@ -79,14 +82,17 @@ Cluster = FaultTarget
 
 
 class FaultTargetWithPoints(FaultTarget, Protocol):
-    """A cluster for schedules with crashes at a `crash_point`."""
+    """A cluster that supports crashing a host at a named `crash_point`."""
 
     def crash_at(self, host: str, point: str) -> None:
-        """Crash a host when its code next reaches this point. `crash` may be called before or after that."""
+        """Crash a host when its code next reaches the given crash point.
+
+        The nemesis may also call `crash` for the host, before or after the point is reached.
+        """
         ...
 
     async def pass_points(self, host: str) -> bool:
-        """Remove a host's crash points, restart it if it reached one, and return whether it did."""
+        """Disarm a host's crash points. If the host crashed at one of them, restart it and return True."""
         ...
 
 
@@ -131,7 +137,7 @@ def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
 
 
 class _Injection:
-    """The active faults of one run and the resulting state of the cluster.
+    """The state of one schedule run: the active faults and their combined effect on the cluster.
 
     A host stays down or paused while any fault requires it. If two faults set a value, the later one applies.
     """
@@ -179,7 +185,7 @@ class _Injection:
         self._cluster.partition(*fault.groups, fault.kind == "one_way")
 
     async def _settle(self, fault: Fault) -> None:
-        """Update the targets of this fault to the state that the active faults require."""
+        """Update the hosts or network affected by this fault to reflect all currently active faults."""
         if fault.kind == "lossy":
             self._cluster.lossy(self._value(fault.kind, None, usual=0.0))
         elif fault.kind == "duplicate":
@@ -235,7 +241,7 @@ class _Injection:
 
 
 async def _finish(act: Coroutine[Any, Any, None]) -> None:
-    """Complete an action even if this is cancelled meanwhile, and raise the cancellation afterwards."""
+    """Await an action, shielding it from cancellation. A cancellation is re-raised after the action completes."""
     task = asyncio.ensure_future(act)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():

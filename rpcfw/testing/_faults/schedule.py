@@ -24,14 +24,14 @@ _EVERYWHERE = ("lossy", "duplicate")
 """The kinds without a host."""
 
 _BETWEEN: dict[str, str] = {"partition": " | ", "one_way": " -> "}
-"""The kinds with two groups of hosts, and the separator in the text."""
+"""The fault kinds that take two groups of hosts, mapped to the separator between the groups in a schedule line."""
 _VALUES: dict[str, tuple[str, float, float]] = {
     "slow": ("factor", 1.0, math.inf),
     "drift": ("rate", 0.0, math.inf),
     "lossy": ("probability", 0.0, 1.0),
     "duplicate": ("probability", 0.0, 1.0),
 }
-"""The kinds with a value: its name and range."""
+"""The fault kinds that take a value, mapped to the value's name and allowed range."""
 _DRAWN: dict[str, tuple[float, ...]] = {
     "slow": (2.0, 5.0, 10.0, 50.0),
     "drift": (0.5, 0.9, 0.99, 1.01, 1.1, 2.0),
@@ -82,28 +82,29 @@ class Fault:
     point: str = ""
 
     def __post_init__(self) -> None:
-        """Raises ValueError if the fault is not valid."""
+        """Validate the fault, and raise `ValueError` if it is invalid."""
         if self.kind not in _ALL_KINDS:
             raise ValueError(f"unknown fault kind {self.kind!r}; expected one of {', '.join(_ALL_KINDS)}")
         if not 0.0 <= self.at_s < math.inf:
             raise ValueError(
-                f"at_s={self.at_s!r} of a {self.kind} must be a finite number of seconds, 0 or more"
+                f"at_s={self.at_s!r} of a {self.kind} fault must be a finite number of seconds, 0 or more"
             )
         if not self.at_s < self.ends_s < math.inf:
             raise ValueError(
-                f"lasts_s={self.lasts_s!r} of a {self.kind} must be a finite number of seconds above 0"
+                f"lasts_s={self.lasts_s!r} of a {self.kind} fault must be a finite number of seconds above 0"
             )
         word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
         if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
             allowed = (
-                f"a finite number above 0, from {low:g} to {high:g}"
+                f"the {word} must be a finite number above 0, from {low:g} to {high:g}"
                 if word != "value"
-                else "none, leave it out"
+                else "this kind of fault takes no value"
             )
-            raise ValueError(f"value={self.value!r} of a {self.kind} is not allowed; its {word} is {allowed}")
+            raise ValueError(f"value={self.value!r} is invalid for a {self.kind} fault: {allowed}")
         if self.point and (self.kind != "crash" or self.point != " ".join(self.point.split())):
             raise ValueError(
-                f"point={self.point!r} of a {self.kind}: only a crash takes a point (words separated by one space)"
+                f"point={self.point!r} is invalid for a {self.kind} fault: only a crash takes a point, "
+                "and the point's name must consist of words separated by single spaces"
             )
         _check_targets(self.kind, self.targets)
 
@@ -124,7 +125,7 @@ class Fault:
     def groups(self) -> tuple[Group, Group]:
         """The two sides of a "partition", or the senders and receivers of a "one_way" fault."""
         if self.kind not in _BETWEEN:
-            raise ValueError(f"a {self.kind} has no groups; use the hosts attribute")
+            raise ValueError(f"a {self.kind} fault has no groups; use the `hosts` attribute instead")
         return cast("tuple[Group, Group]", self.targets)
 
     @property
@@ -136,7 +137,7 @@ class Fault:
         return frozenset(self.hosts)
 
     def columns(self) -> tuple[str, str, str, str]:
-        """Return the columns of the fault's line: time, kind, hosts, and duration with value."""
+        """Return the text columns that describe the fault: start time, kind, hosts, and duration plus any value."""
         if self.kind in _BETWEEN:
             whom = _BETWEEN[self.kind].join(",".join(group) for group in self.groups)
         else:
@@ -187,7 +188,10 @@ class Schedule:
         return cls(tuple(faults))
 
     def at_points(self, rng: random.Random, points: Sequence[str]) -> Schedule:
-        """Return a copy in which about half of the crashes happen at a random one of these crash points."""
+        """Return a copy of the schedule in which about half of the crashes happen at a crash point.
+
+        Each crash point is chosen at random from the given ones.
+        """
         return Schedule(
             tuple(
                 dataclasses.replace(fault, point=rng.choice(points))
@@ -269,7 +273,10 @@ def random_schedule(
 
 
 def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: int) -> Targets:
-    """Choose the hosts of a random fault: usually one, or two groups (not always all hosts) for a partition."""
+    """Choose the hosts for a random fault.
+
+    Most faults affect a single host. A partition gets two groups, which may leave out some hosts.
+    """
     if kind in _EVERYWHERE:
         return ()
     if kind not in _BETWEEN:
@@ -286,23 +293,27 @@ def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: i
 def _check_targets(kind: Kind, targets: Targets) -> None:
     if kind in _EVERYWHERE:
         if targets:
-            raise ValueError(f"targets={targets!r}: {kind!r} affects the whole network; pass an empty tuple")
+            raise ValueError(
+                f"targets={targets!r} is invalid: a {kind} fault affects the whole network; pass an empty tuple"
+            )
         return
     groups: tuple[object, ...] = targets if kind in _BETWEEN else (targets,)
     if kind in _BETWEEN and len(groups) != 2:
-        raise ValueError(f"targets={targets!r} of a {kind} must be two tuples of host names")
+        raise ValueError(f"targets={targets!r} of a {kind} fault must be two tuples of host names")
     names: list[str] = []
     for group in groups:
         if not isinstance(group, tuple) or not group:
-            raise ValueError(f"targets={targets!r} of a {kind}: {group!r} is not a tuple of host names")
+            raise ValueError(
+                f"targets={targets!r} is invalid for a {kind} fault: {group!r} is not a tuple of host names"
+            )
         for name in cast("Iterable[object]", group):
             if not isinstance(name, str) or not _HOST.fullmatch(name):
                 raise ValueError(
-                    f"{name!r} is not a valid host name: it must not contain spaces or any of , | >"
+                    f"{name!r} is not a valid host name: it must not contain spaces, ',', '|' or '>'"
                 )
             names.append(name)
     if len(names) != len(set(names)):
-        raise ValueError(f"targets={targets!r} of a {kind} list a host more than once")
+        raise ValueError(f"targets={targets!r} of a {kind} fault must not list a host more than once")
 
 
 def _read(line: str) -> Fault:
@@ -315,14 +326,16 @@ def _read(line: str) -> Fault:
     if kind in _BETWEEN:
         sides = [_read_group(side) for side in text.split(_BETWEEN[kind].strip())]
         if len(sides) != 2:
-            raise ValueError(f"a {kind} requires two groups, as in 'a,b{_BETWEEN[kind]}c'")
+            raise ValueError(f"a {kind} fault requires two groups of hosts, as in 'a,b{_BETWEEN[kind]}c'")
         targets = (sides[0], sides[1])
     else:
         targets = () if kind in _EVERYWHERE and text == "*" else _read_group(text)
     word = _VALUES[kind][0] if kind in _VALUES else None
     if match["word"] != word:
         raise ValueError(
-            f"a {kind} must end with its {word}, as in '{word} 2'" if word else f"a {kind} has no value"
+            f"the line for a {kind} fault must end with its {word}, as in '{word} 2'"
+            if word
+            else f"a {kind} has no value; remove the text after the duration"
         )
     return Fault(
         float(match["at"]),

@@ -39,7 +39,7 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
         raise ValueError(f"attempts={attempts} must be at least 1")
     oracle = _Oracle(fails, attempts)
     if not oracle.ask(schedule.faults):
-        raise ValueError(f"this schedule does not fail, there is nothing to shrink:\n{schedule}")
+        raise ValueError(f"this schedule does not fail, so there is nothing to shrink:\n{schedule}")
     if oracle.ask(()):
         return Schedule()
     faults = _fewest(schedule.faults, oracle)
@@ -57,7 +57,10 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
 
 
 class _Oracle:
-    """Tests whether a set of faults fails, and caches the results. Returns False once the attempts are used up."""
+    """Tests whether a set of faults reproduces the failure, and caches the results.
+
+    Once the attempt limit is reached, untested sets are reported as not failing.
+    """
 
     def __init__(self, fails: Callable[[Schedule], bool], attempts: int) -> None:
         self._fails = fails
@@ -75,7 +78,7 @@ class _Oracle:
 
 
 def _fewest(faults: Faults, oracle: _Oracle) -> Faults:
-    """Remove faults until all remaining ones are needed or the attempts run out (ddmin)."""
+    """Remove faults with the ddmin algorithm until every remaining fault is needed or the attempt limit is reached."""
     parts = 2
     while len(faults) > 1:
         bounds = [len(faults) * part // parts for part in range(parts + 1)]
@@ -96,7 +99,7 @@ def _fewest(faults: Faults, oracle: _Oracle) -> Faults:
 
 
 def _with_fewer_hosts(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Try removing each host from one fault."""
+    """Try to remove each host from a fault, keeping the removals that still reproduce the failure."""
     for host in faults[index].hosts:
         for targets in _without(faults[index], host):
             simpler = _replaced(faults, index, dataclasses.replace(faults[index], targets=targets))
@@ -116,7 +119,10 @@ def _without(fault: Fault, host: str) -> Iterator[Targets]:
 
 
 def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Search for the shortest round duration that still fails, assuming that longer ones fail as well."""
+    """Find the shortest round duration of a fault that still reproduces the failure.
+
+    The search assumes that all longer durations also reproduce it.
+    """
     fault = faults[index]
     durations = [duration_s for duration_s in _DURATIONS_S if duration_s < fault.lasts_s]
     low, high = 0, len(durations)
@@ -131,7 +137,7 @@ def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
 
 
 def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
-    """Round the beginnings of all faults to as few digits as possible."""
+    """Round the start times of all faults to as few digits as possible."""
     for digits in _DIGITS:
         simpler = tuple(dataclasses.replace(fault, at_s=_floor(fault.at_s, digits)) for fault in faults)
         if oracle.ask(simpler):
@@ -140,7 +146,7 @@ def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
 
 
 def _rounder(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Round the beginning and the duration of one fault."""
+    """Round the start time and the duration of one fault."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
         if oracle.ask(_replaced(faults, index, fault)):
@@ -160,6 +166,6 @@ def _replaced(faults: Faults, index: int, fault: Fault) -> Faults:
 
 
 def _floor(number: float, digits: int) -> float:
-    """Round down, so that no fault ends later."""
+    """Round a time down, so that rounding never makes a fault end later."""
     rounded = round(number, digits)
     return rounded if rounded <= number else round(rounded - 10.0**-digits, digits)

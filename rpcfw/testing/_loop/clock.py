@@ -47,7 +47,7 @@ def current_host() -> SimHost | None:
 
 
 def host_of(context: contextvars.Context) -> SimHost | None:
-    """Return the host of a context, or None."""
+    """Return the simulated host that a `contextvars.Context` belongs to, or None."""
     return context.get(_HOST)
 
 
@@ -65,7 +65,7 @@ def context_on(host: SimHost | None) -> contextvars.Context:
 
 
 def settle(context: contextvars.Context) -> None:
-    """Assign the current host to a context that has none."""
+    """Assign the current host to a context, unless the context already has a host."""
     host = current_host()
     if host is not None and _HOST not in context:
         context.run(_HOST.set, host)
@@ -74,7 +74,7 @@ def settle(context: contextvars.Context) -> None:
 def true_time_of(host: SimHost, local_s: float) -> float:
     """Convert a host's local time to a global time, rounding up.
 
-    A timer that fired slightly early would be rescheduled for the same time forever.
+    Rounding up prevents a timer from firing slightly early and being rescheduled for the same time forever.
     """
     true_s = host.true(local_s)
     step_s = max(abs(true_s), 1.0) * 2.0**-52

@@ -1,7 +1,7 @@
 """Discards objects without running their `finally` blocks, `__exit__` or `__del__` methods.
 
-This simulates a power loss. Python has no API for it, but at the recursion limit it cannot enter a function or resume a
-coroutine, so the objects are released at that depth.
+This simulates a power loss. Python has no API for skipping cleanup code, but it cannot enter a function or resume a
+coroutine at the recursion limit. The objects are therefore released at that stack depth.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
 
 
 def _at_the_limit(steps: Sequence[Step]) -> None:
-    """Run the steps at a depth of the stack where no function can be called."""
+    """Run the steps at the recursion limit, where Python cannot enter another Python function."""
     try:
         max((0,), key=_nothing)
     except RecursionError:

@@ -91,7 +91,7 @@ CALLS = (
 
 
 class _Guard:
-    """Replaces the functions while any simulated loop runs in the process."""
+    """Patches the blocking standard library functions while any simulated loop is running in the process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -163,7 +163,7 @@ def _refusing(call: _Call, original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _observing() -> bool:
-    """Whether the caller is a debugger or logging."""
+    """Return whether the call comes from a debugger or from the `logging` module."""
     frame: FrameType | None = sys._getframe(2)
     for _ in range(_NEAR_FRAMES):
         if frame is None:

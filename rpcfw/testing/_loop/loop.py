@@ -105,13 +105,13 @@ class SimLoop(SimSockets, VirtualLoop):
         return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
-        """Return an empty context on the current host, for objects that outlive the calling code."""
+        """Return an empty context that belongs to the current host, for objects that outlive the calling code."""
         context = contextvars.Context()
         settle(context)
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Return whether code in this context can still run, which is false after its host has crashed."""
+        """Return whether code in this context can still run. Returns False after the context's host has crashed."""
         host = host_of(context)
         return host is None or not host.dead
 
@@ -120,11 +120,13 @@ class SimLoop(SimSockets, VirtualLoop):
     ) -> asyncio.Future[T]:
         """Call a function in the next loop iteration, in a copy of the current context, without using a thread.
 
-        As in a thread, the function sees no running loop. If it waits for the loop, it blocks forever.
+        As in a thread, the function sees no running loop. A function that waits for the loop blocks forever.
         """
         self._check_closed()
         if executor is None and self._executor_shutdown_called:
-            raise RuntimeError("the default executor has been shut down; call it before the loop is closed")
+            raise RuntimeError(
+                "the default executor has been shut down; call `run_in_executor` before shutting down the loop"
+            )
         future: asyncio.Future[T] = self.create_future()
         self.call_soon(self._run_in_line, future, func, args, context=contextvars.copy_context())
         return future

@@ -1,6 +1,6 @@
-"""The event loop methods that a simulated loop rejects because they need real I/O, with their alternatives.
+"""Rejects the event loop methods that need real I/O, and suggests an alternative for each.
 
-They raise an error because a test would prove nothing if they silently did nothing.
+These methods raise an error instead of being ignored, so that a test cannot pass by accident.
 """
 
 from __future__ import annotations

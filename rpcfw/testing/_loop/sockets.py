@@ -10,18 +10,21 @@ from rpcfw.testing._loop.refusals import RealIOError, refuse_options
 
 
 class SimNetwork(Protocol):
-    """The methods that a loop needs of a simulated network. `host_name` is the current host, or `clock.OUTSIDE`."""
+    """The interface that a loop needs from a simulated network.
+
+    In each method, `host_name` is the name of the current host, or `clock.OUTSIDE` if there is none.
+    """
 
     async def create_connection(
         self, host_name: str, protocol_factory: Callable[[], Any], host: Any, port: Any, /, **options: Any
     ) -> tuple[Any, Any]:
-        """Connect; return transport and protocol."""
+        """Open a TCP connection, and return the transport and the protocol."""
         ...
 
     async def create_server(
         self, host_name: str, protocol_factory: Callable[[], Any], host: Any, port: Any, /, **options: Any
     ) -> Any:
-        """Listen; return an asyncio.AbstractServer."""
+        """Start a TCP server, and return it as an `asyncio.AbstractServer`."""
         ...
 
     async def create_datagram_endpoint(
@@ -33,7 +36,7 @@ class SimNetwork(Protocol):
         /,
         **options: Any,
     ) -> tuple[Any, Any]:
-        """Open a port for datagrams; return transport and protocol."""
+        """Open a UDP endpoint, and return the transport and the protocol."""
         ...
 
     def getaddrinfo(self, host: Any, port: Any, /, **options: Any) -> list[Any]:
@@ -46,7 +49,7 @@ class SimNetwork(Protocol):
 
 
 class SimSockets:
-    """The network methods of a loop. They raise RealIOError as long as `network` is None."""
+    """The network methods of a simulated loop. They raise `RealIOError` while `network` is None."""
 
     network: SimNetwork | None = None
 
@@ -75,14 +78,14 @@ class SimSockets:
         remote_addr: Any = None,
         **options: Any,
     ) -> Any:
-        """Open a port of the current host for datagrams."""
+        """Open a UDP endpoint on the current host."""
         refuse_options("create_datagram_endpoint", options)
         return await self._network("create_datagram_endpoint").create_datagram_endpoint(
             host_name(), protocol_factory, local_addr, remote_addr, **options
         )
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-        """Look up a simulated host."""
+        """Resolve the name of a simulated host to its address."""
         return self._network("getaddrinfo").getaddrinfo(host, port, **options)
 
     async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> Any:

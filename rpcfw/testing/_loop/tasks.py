@@ -37,9 +37,9 @@ class SimFuture(asyncio.Future[T]):
 
 
 class SimTask(asyncio.Task[T]):
-    """A task that gets its hash and default name from the loop, and knows its host.
+    """A task that belongs to a simulated host and gets a reproducible hash and default name from the loop.
 
-    `number` counts the tasks of a loop, in the order they were made.
+    `number` is the task's position in the loop's creation order.
     """
 
     def __init__(
@@ -69,9 +69,9 @@ class SimHandlerTask(HandlerTask[T], SimTask[T]):
 
 
 class GeneratorsInOrder:
-    """The living asynchronous generators with their hosts, in the order they were first iterated.
+    """Tracks live async generators and their hosts, in order of first iteration.
 
-    Those of crashed hosts are left out, since their code may not run.
+    Generators of crashed hosts are skipped, because their code must not run.
     """
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class GeneratorsInOrder:
         self._swept = 0
 
     def add(self, generator: AsyncGenerator[Any, Any]) -> None:
-        """Add a generator of the current host, by a weak reference."""
+        """Track a generator of the current host, using a weak reference."""
         if len(self._kept) > 2 * self._swept + _FEW_GENERATORS:
             self._kept = {number: entry for number, entry in self._kept.items() if entry[0]() is not None}
             self._swept = len(self._kept)
@@ -92,12 +92,15 @@ class GeneratorsInOrder:
         self._kept.pop(id(generator), None)
 
     def take(self, generator: AsyncGenerator[Any, Any]) -> tuple[bool, SimHost | None]:
-        """Remove a generator that is being finalized. Returns whether its code may still run, and its host."""
+        """Stop tracking a generator that is being finalized.
+
+        Returns whether the generator's code may still run, and the host that it belongs to.
+        """
         _, host = self._kept.pop(id(generator), (None, None))
         return _may_run(host), None if host is None else host()
 
     def clear(self) -> None:
-        """Remove all."""
+        """Stop tracking all generators."""
         self._kept.clear()
 
     def __len__(self) -> int:
@@ -109,7 +112,7 @@ class GeneratorsInOrder:
 
 
 def _may_run(host: weakref.ref[SimHost] | None) -> bool:
-    """Return whether a host still exists and has not crashed. None means no host, and returns True."""
+    """Return whether a host still exists and has not crashed. Returns True for None, which means no host."""
     if host is None:
         return True
     known = host()

@@ -42,7 +42,7 @@ class SimHandle(asyncio.Handle):
 
 
 class SimTimer(asyncio.TimerHandle):
-    """A timer. `clock` is the host whose time it uses, or None for global time."""
+    """A simulated timer. `clock` is the host whose clock the timer follows, or None for global time."""
 
     __slots__ = ("clock",)
     clock: SimHost | None
@@ -75,7 +75,7 @@ class Timers:
         """Add a timer. Raises ValueError if its time is NaN."""
         due = timer._when if timer.clock is None else _due(timer)
         if math.isnan(due):
-            raise ValueError("cannot schedule a timer for nan; pass a number of seconds")
+            raise ValueError("cannot schedule a timer because its time is nan; pass a number of seconds")
         heapq.heappush(self.heap, (due, self._next(), timer))
         timer._scheduled = True  # makes asyncio notify the loop of a cancellation
 
@@ -99,7 +99,7 @@ class Timers:
                 ready.append(timer)
 
     def cancelled(self) -> None:
-        """Count a cancelled timer, and remove the cancelled ones when there are many."""
+        """Count a cancelled timer, and purge cancelled timers from the heap once many have accumulated."""
         self._cancelled += 1
         if self._cancelled > _FEW_CANCELLED and 2 * self._cancelled > len(self.heap):
             self._keep(lambda timer: not timer._cancelled)
@@ -129,7 +129,7 @@ class Timers:
         self._keep(lambda timer: False)
 
     def __len__(self) -> int:
-        """Number of timers that are not cancelled."""
+        """Return the number of timers that have not been cancelled."""
         return len(self.heap) - self._cancelled
 
     def of_hosts(self) -> int:

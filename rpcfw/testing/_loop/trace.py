@@ -84,7 +84,7 @@ class Trace:
         """Total number of events."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
-        """Add an event. Raises TypeError for a detail whose text may differ between equal runs."""
+        """Record an event. Raises `TypeError` if a detail has a type whose text could differ between identical runs."""
         if " at 0x" in text:
             text = _ADDRESS.sub(" at 0x", text)
         for name, value in details.items():
@@ -106,7 +106,7 @@ class Trace:
             self._update_digest()
 
     def carried(self, kind: str, host: str, text: str, message: int, peer: str) -> None:
-        """Like ``record(kind, host, text, message=message, peer=peer)``, but faster."""
+        """Record a message event. This is a faster form of `record(kind, host, text, message=message, peer=peer)`."""
         event = (self.recorded, self._now(), kind, host, text, message, peer)
         self._kept.append(event)
         self._unhashed.append(event)
@@ -115,7 +115,7 @@ class Trace:
             self._update_digest()
 
     def _update_digest(self) -> None:
-        """Add pending events to the digest. It covers every field, in an unambiguous encoding."""
+        """Add pending events to the digest, encoding all of their fields unambiguously."""
         facts = [
             event if len(event) == 7 else (*event[:5], sorted(event[5].items())) for event in self._unhashed
         ]
@@ -134,7 +134,7 @@ class Trace:
         return message
 
     def receive(self, message: int, source: str, target: str, text: str = "", **details: Detail) -> None:
-        """Record that a message has reached `target`. May be called twice for a message."""
+        """Record that a message has reached `target`. This is called twice if the message was duplicated."""
         self.record(RECEIVE, target, text, message=message, peer=source, **details)
 
     def lose(self, message: int, source: str, target: str, text: str = "", **details: Detail) -> None:
@@ -148,16 +148,16 @@ class Trace:
 
     @property
     def lines(self) -> list[str]:
-        """The kept events, oldest first, one readable line each."""
+        """Return the events that are still in memory as readable lines, oldest first."""
         return [str(event) for event in self]
 
     @property
     def dropped(self) -> int:
-        """Number of earlier events that are not kept."""
+        """The number of earlier events that are no longer in memory."""
         return self.recorded - len(self._kept)
 
     def __iter__(self) -> Iterator[Event]:
-        """The kept events, oldest first."""
+        """Iterate over the events that are still in memory, oldest first."""
         return map(_event, self._kept)
 
 

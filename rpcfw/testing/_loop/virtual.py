@@ -38,7 +38,7 @@ _FROZEN_BY_PYTHON = 1_000
 
 
 class DeadlockError(RuntimeError):
-    """Raised when all tasks wait forever, one is busy-waiting, or the time limit is reached.
+    """Raised when all tasks are blocked forever, a task is busy-waiting, or the time limit is reached.
 
     The message shows where each task is waiting.
     """
@@ -70,7 +70,7 @@ def steady_garbage() -> Iterator[None]:
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """The base of `SimLoop`, which documents the arguments."""
+    """The base class that provides virtual time and scheduling for `SimLoop`. See `SimLoop` for the arguments."""
 
     is_simulated = True
     """Code such as the watchdog checks this, and starts no threads."""
@@ -91,7 +91,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._now = START_S
         self._limit_s = math.inf if limit_s is None else limit_s
         self._ends_at = START_S + self._limit_s
-        self._rested_at = 0  # the last turn with a wait
+        self._rested_at = 0  # the last iteration in which the loop waited
         self._timers = Timers()
         self._held: dict[SimHost, list[asyncio.Handle]] = {}
         self._buried = False
@@ -112,13 +112,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return random.Random(f"{self.seed}/{name}")
 
     def new_rng(self) -> random.Random:
-        """Return the next in a reproducible sequence of random generators. rpcfw's clients use this."""
+        """Return a new random generator from a reproducible sequence. rpcfw clients get their generators here."""
         self._rngs += 1
         return self.rng(f"asked for {self._rngs}")
 
     @contextlib.contextmanager
     def in_order(self) -> Iterator[None]:
-        """Run ready callbacks in asyncio's own order within the block, for code that relies on it."""
+        """Disable the shuffling of ready callbacks within the block, for code that relies on asyncio's order."""
         order, self._order = self._order, None
         try:
             yield
@@ -148,7 +148,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call after `delay` seconds on the current host's clock."""
+        """Schedule a callback to run after `delay` seconds on the current host's clock."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
@@ -158,7 +158,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Call when the current host's clock shows `when`."""
+        """Schedule a callback to run at time `when` on the current host's clock."""
         if self._closed:
             self._check_closed()
         timer = SimTimer(when, callback, args, self, context, HOST.get())
@@ -172,7 +172,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Schedule a callback at a global time, by default outside any host. Equal times keep their order."""
+        """Schedule a callback at a global time. By default, the callback runs outside any host.
+
+        Callbacks that are scheduled for the same time run in the order they were scheduled.
+        """
         if self._closed:
             self._check_closed()
         if context is None:
@@ -248,7 +251,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def run_forever(self) -> None:
         """Run until `stop` is called.
 
-        Blocking calls and real I/O raise `RealIOError`, and a deadlock `DeadlockError`.
+        Blocking calls and real I/O raise `RealIOError`. A deadlock raises `DeadlockError`.
         """
         with steady_garbage(), guarded():
             super().run_forever()
@@ -330,7 +333,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
-    """Shuffle the callbacks that may move; the others keep their order."""
+    """Shuffle the ready callbacks that can safely be reordered. All other callbacks keep their relative order."""
     if len(ready) == 2:  # the usual case
         if (_may_move(ready[0]) or _may_move(ready[1])) and rng.getrandbits(1):
             ready.rotate()

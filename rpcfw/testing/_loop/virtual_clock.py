@@ -29,7 +29,7 @@ class VirtualClock:
 
     @property
     def elapsed_s(self) -> float:
-        """Virtual seconds since the clock was made."""
+        """The virtual time since the clock was created, in seconds."""
         return self.loop.global_time() - START_S
 
     def run(self, main: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -42,6 +42,6 @@ class VirtualClock:
             return self.loop.run_until_complete(main())
 
     def close(self) -> None:
-        """Cancel the tasks that are left, and close the loop."""
+        """Cancel any remaining tasks and close the loop."""
         if not self.loop.is_closed():
             self.loop.finish()

@@ -1,4 +1,4 @@
-"""ByteQueue: the bytes in a socket's buffer. They are kept in chunks, and copied only when chunks are joined."""
+"""`ByteQueue`, the buffer of a simulated socket. Data is stored in chunks and only copied when chunks are joined."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class ByteQueue:
         self.size = 0
 
     def append(self, data: Data) -> None:
-        """Add bytes, which must not be changed afterwards."""
+        """Append data to the queue. The caller must not modify the data afterwards."""
         if data:
             self._chunks.append(data)
             self.size += len(data)
 
     def take(self, limit: int) -> Data:
-        """Remove and return the next bytes, up to this number."""
+        """Remove and return up to the given number of bytes from the front of the queue."""
         chunks = self._chunks
         if len(chunks) == 1 and self.size <= limit:
             self.size = 0

@@ -40,7 +40,8 @@ class Latency:
     def __post_init__(self) -> None:
         if not (0 < self.median_s < math.inf and 0 <= self.sigma < math.inf):
             raise ValueError(
-                f"{self} needs median_s above 0 and sigma of 0 or more; use latency_s=0.0 for no delay"
+                f"{self} is invalid: it requires median_s above 0 and sigma of 0 or more; "
+                "use `latency_s=0.0` for no delay"
             )
 
     def draw(self, rng: random.Random) -> float:
@@ -67,10 +68,10 @@ def check_probabilities(**values: float) -> None:
 
 
 def check_delays(**values: Delay | float) -> None:
-    """Raise `ValueError` if a number is negative or not finite."""
+    """Raise `ValueError` if a delay is negative or not finite."""
     for name, value in values.items():
         if isinstance(value, (int, float)) and not 0 <= value < math.inf:
-            raise ValueError(f"{name}={value!r} must be seconds, 0 or more")
+            raise ValueError(f"{name}={value!r} must be a finite number of seconds, 0 or more")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,7 +111,7 @@ class Conditions:
                 f"bandwidth_bytes_s={self.bandwidth_bytes_s!r} must be above 0, or None for no limit"
             )
         if not 1 <= self.segment_bytes <= 65_536:
-            raise ValueError(f"segment_bytes={self.segment_bytes!r} must be 1 to 65536")
+            raise ValueError(f"segment_bytes={self.segment_bytes!r} must be between 1 and 65536")
 
     def draw_latency(self, rng: random.Random) -> float:
         """Return a random one-way latency in seconds."""

@@ -48,7 +48,7 @@ class UdpStack:
         return [*endpoints]
 
     def send(self, endpoint: SimDatagrams, data: bytes, target: Address) -> None:
-        """Send a datagram; errors may come back to an endpoint that is connected."""
+        """Send a datagram. If the target port is not bound, a connected endpoint receives an error."""
         host = self._host
         source = source_address(host, target[0]), endpoint.port
         text = f"udp {source[1]}>{target[1]} {len(data)} B"
@@ -76,7 +76,10 @@ class UdpStack:
 
 
 class SimDatagrams(asyncio.DatagramTransport):
-    """One endpoint, bound to a port. With `remote` it only sends to and receives from that address."""
+    """A simulated UDP endpoint that is bound to a port.
+
+    If `remote` is set, the endpoint only exchanges datagrams with that address.
+    """
 
     def __init__(
         self,
@@ -106,7 +109,7 @@ class SimDatagrams(asyncio.DatagramTransport):
         self._extra["sockname"] = (address, self.port)
 
     def begin(self, protocol: asyncio.DatagramProtocol) -> None:
-        """Call the protocol's connection_made, and deliver datagrams from then on."""
+        """Call the protocol's `connection_made`, and start delivering datagrams."""
         self._protocol = protocol
         self._wake()
 
@@ -136,12 +139,14 @@ class SimDatagrams(asyncio.DatagramTransport):
     # ------------------------------------------------------------------------------------------- sending
 
     def sendto(self, data: bytes | bytearray | memoryview, addr: Any = None) -> None:
-        """Send a copy, by default to the remote address."""
+        """Send a copy of `data` to `addr`, or to the connected remote address by default."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise TypeError(f"data must be bytes, bytearray or memoryview, not {type(data).__name__}")
         if self._remote is not None:
             if addr is not None and tuple(addr[:2]) != self._remote:
-                raise ValueError(f"this endpoint is connected to {self._remote}: send to it, or to None")
+                raise ValueError(
+                    f"this endpoint is connected to {self._remote}; pass that address or omit `addr`"
+                )
             target = self._remote
         elif isinstance(addr, tuple):
             target = (str(addr[0]), int(addr[1]))
@@ -151,7 +156,7 @@ class SimDatagrams(asyncio.DatagramTransport):
                 self._report_error(error)
                 return
         else:
-            raise ValueError(f"cannot send to {addr!r}: this endpoint needs an address of (host, port)")
+            raise ValueError(f"cannot send to {addr!r}: the address must be a `(host, port)` tuple")
         owned = bytes(data)
         if len(owned) > MAX_DATAGRAM_BYTES:
             self._report_error(OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE)))
@@ -204,7 +209,7 @@ class SimDatagrams(asyncio.DatagramTransport):
             protocol.datagram_received(*event)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Use another protocol from now on."""
+        """Replace the transport's protocol."""
         if not isinstance(protocol, asyncio.DatagramProtocol):
             raise TypeError(f"{protocol!r} is not an asyncio.DatagramProtocol")
         self._protocol = protocol
@@ -230,7 +235,7 @@ class SimDatagrams(asyncio.DatagramTransport):
             self._wake()
 
     def vanish(self) -> None:
-        """Stop without notifying the protocol, after the host has lost power."""
+        """Close the endpoint without notifying its protocol, because the host has lost power."""
         self._closing = True
 
     def abort(self) -> None:

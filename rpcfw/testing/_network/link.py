@@ -29,11 +29,11 @@ class SimLink(asyncio.Transport):
         context: Context,
         lost: Callable[[SimLink], None] = lambda link: None,
     ) -> None:
-        """Take over an open socket.
+        """Create a transport for an open socket.
 
         Args:
-            context: the protocol is only called in this context.
-            lost: called after connection_lost.
+            context: the context in which all protocol callbacks run.
+            lost: a callback that runs after the protocol's `connection_lost`.
         """
         super().__init__({"peername": socket.remote, "sockname": socket.local, "socket": None})
         self.made: asyncio.Future[None] = loop.create_future()
@@ -59,7 +59,7 @@ class SimLink(asyncio.Transport):
         return f"<SimLink {here}:{port} to {there}:{other}, {state}>"
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Use another protocol from now on."""
+        """Replace the transport's protocol."""
         self._protocol = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
@@ -71,7 +71,7 @@ class SimLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- writing
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Queue data for sending. Anything other than `bytes` is copied."""
+        """Queue data for sending. The data is copied unless it is a `bytes` object."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise TypeError(f"data must be bytes, bytearray or memoryview, not {type(data).__name__}")
         if self._eof_wanted:
@@ -109,17 +109,17 @@ class SimLink(asyncio.Transport):
         return self._buffered
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """Return the low and high water marks."""
+        """Return the low and high water marks of the write buffer."""
         return self._low, self._high
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the water marks, with the same defaults as asyncio."""
+        """Set the high and low water marks of the write buffer, with the same defaults as asyncio."""
         if high is None:
             high = _HIGH_WATER_BYTES if low is None else 4 * low
         if low is None:
             low = high // 4
         if not high >= low >= 0:
-            raise ValueError(f"high={high} must be at least low={low}, and both 0 or more")
+            raise ValueError(f"high={high} must be at least low={low}, and neither may be negative")
         self._high, self._low = high, low
         self._maybe_pause_writing()
 
@@ -145,7 +145,7 @@ class SimLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- reading
 
     def pause_reading(self) -> None:
-        """Stop calling data_received."""
+        """Stop calling the protocol's `data_received` until `resume_reading` is called."""
         self._reading_paused = True
 
     def resume_reading(self) -> None:
@@ -192,7 +192,7 @@ class SimLink(asyncio.Transport):
     # ---------------------------------------------------------------------------------------- scheduling
 
     def _wake(self) -> None:
-        """Schedule `_turn`. Called from any context."""
+        """Schedule the next protocol callback. This can be called from any context."""
         if not self._scheduled and self._protocol is not None:
             self._scheduled = True
             self._loop.call_soon(self._turn, context=self._context)

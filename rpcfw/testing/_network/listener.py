@@ -53,7 +53,10 @@ class SimServer(asyncio.AbstractServer):
         self._waiters: list[asyncio.Future[None]] = []
 
     def bind(self, addresses: Sequence[str], port: int, *, share: bool) -> None:
-        """Bind all addresses to one port, or to a free one if `port` is 0. On `OSError`, all are released."""
+        """Bind all addresses to the same port, choosing a free port if `port` is 0.
+
+        If binding raises `OSError`, the addresses that were already bound are released.
+        """
         try:
             for address in addresses:
                 port = self._stack.ports.bind(address, port, self._accept, share=share)
@@ -64,7 +67,7 @@ class SimServer(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> tuple[ListeningSocket, ...]:
-        """One socket per bound address, with the actual port. Empty after `close`."""
+        """The listening sockets, one for each bound address. The result is empty after `close`."""
         return () if self._closed else tuple(ListeningSocket(name) for name, _ in self._names)
 
     def get_loop(self) -> asyncio.AbstractEventLoop:

@@ -30,7 +30,7 @@ class Recorder(Protocol):
 
 
 class NoTrace:
-    """Records nothing."""
+    """A recorder that ignores all events."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
         """Ignore the event."""
@@ -63,8 +63,8 @@ class Parcel:
         size: the size in bytes, without headers.
         not_before: the earliest arrival time, which keeps TCP segments in order.
         datagram: whether the packet can also be duplicated, reordered or dropped by a full queue.
-        certain: whether the packet is exempt from random loss. Resets are, because they are never retransmitted. Use
-            `Network.cut` or `Network.partition` to create half-open connections.
+        certain: whether the packet is exempt from random loss. TCP resets are exempt because they are never
+            retransmitted. Use `Network.cut` or `Network.partition` to create half-open connections.
     """
 
     source: NetHost
@@ -89,7 +89,7 @@ Arrive = Callable[[NetHost], None]
 
 
 class Medium:
-    """The network between all hosts."""
+    """Delivers packets between simulated hosts, applying latency, loss and partitions."""
 
     def __init__(self, rng: random.Random, trace: Recorder, default: Conditions) -> None:
         self.rng = rng
@@ -123,7 +123,7 @@ class Medium:
         return source if address.startswith("127.") else self._by_address.get(address)
 
     def set_way(self, source: str, target: str, conditions: Conditions) -> None:
-        """Set the conditions in one direction."""
+        """Set the network conditions for traffic from one host to another."""
         self._conditions[source, target] = conditions
 
     def way(self, source: NetHost, target: NetHost | None) -> Conditions:
@@ -134,12 +134,12 @@ class Medium:
         return self._conditions.get((source.name, target.name), usual) if self._conditions else usual
 
     def block(self, source: str, target: str) -> None:
-        """Block one direction; a host can always reach itself."""
+        """Block traffic from one host to another. A host can always reach itself."""
         if source != target:
             self._blocked.add((source, target))
 
     def unblock(self, source: str | None = None, target: str | None = None) -> None:
-        """Unblock one direction, or all."""
+        """Unblock traffic from one host to another, or between all hosts."""
         if source is None or target is None:
             self._blocked.clear()
         else:
@@ -149,7 +149,7 @@ class Medium:
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The loop of this network: the one that was running when it was first used."""
+        """The event loop that was running when this network was first used."""
         return self._loop or self._settle()
 
     def _settle(self) -> asyncio.AbstractEventLoop:
@@ -179,7 +179,7 @@ class Medium:
     # --------------------------------------------------------------------------------------------- trips
 
     def carry(self, parcel: Parcel, arrive: Arrive) -> Trip:
-        """Send a parcel. A host without power sends nothing."""
+        """Send a packet. Nothing is sent if the source host has no power."""
         now = self.now()
         source = parcel.source
         if not source.alive:

@@ -64,7 +64,7 @@ class Network:
 
     @property
     def hosts(self) -> tuple[NetHost, ...]:
-        """All hosts, the oldest first."""
+        """All hosts, in creation order."""
         return tuple(self._medium.hosts.values())
 
     def open_ends(self) -> int:
@@ -75,7 +75,7 @@ class Network:
 
     @property
     def default(self) -> Conditions:
-        """The conditions between hosts for which `set` was not called."""
+        """The default network conditions, which apply between hosts unless overridden with `set`."""
         return self._medium.default
 
     @default.setter
@@ -91,7 +91,7 @@ class Network:
     def partition(self, group_a: Group, group_b: Group, one_way: bool = False) -> None:
         """Drop all messages between two groups, including those in transit.
 
-        `one_way` only blocks those from `group_a`.
+        If `one_way` is set, only messages from `group_a` to `group_b` are dropped.
         """
         some, others = _names(group_a), _names(group_b)
         for a in some:
@@ -118,7 +118,8 @@ class Network:
     def cut(self, host: str) -> list[object]:
         """Cut a host's power. Its connections, listeners and ports disappear without notifying any peer.
 
-        Returns the objects that used them. Releasing these may run the host's finalizers.
+        Returns the objects that owned those connections, listeners and ports. Releasing the objects may run the host's
+        finalizers.
         """
         cut = self.host(host)
         cut.alive = False
@@ -132,9 +133,9 @@ class Network:
         self._trace.record("restore", host)
 
     def lossy(self, probability: float) -> None:
-        """Drop additional messages between all hosts with this probability. Pass 0 to stop."""
+        """Drop each message between hosts with this probability, on top of the normal loss. Pass 0 to stop."""
         if not 0 <= probability <= 1:
-            raise ValueError(f"probability={probability!r} must be 0.0 to 1.0")
+            raise ValueError(f"probability={probability!r} must be between 0.0 and 1.0")
         self._medium.extra_loss = probability
         self._trace.record(
             "lossy" if probability else "heal", "", f"{probability:g} of the messages beyond the usual"
@@ -160,7 +161,10 @@ class Network:
         return self._resolver.getaddrinfo(host, port, **options)
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """Return the host name and port of an address. The address is kept if it has no name or with NI_NUMERICHOST."""
+        """Return the host name and port of an address.
+
+        The numeric address is returned instead of a name if it has no name or if `NI_NUMERICHOST` is set.
+        """
         return self._resolver.getnameinfo(sockaddr, flags)
 
     # ------------------------------------------------------------------------------- event loop methods

@@ -1,4 +1,4 @@
-"""Ports: the ports of one simulated host, with their owners. There is one table for TCP and one for UDP."""
+"""Tracks the bound ports of a simulated host and their owners. TCP and UDP have separate tables."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _FIRST_FREE, _LAST_FREE = 32_768, 60_999  # the Linux ephemeral port range
 
 
 class Ports(Generic[T]):
-    """Addresses and ports with their owners; several owners if all of them share the port."""
+    """A table that maps bound addresses and ports to their owners. A port can have several owners if all share it."""
 
     def __init__(self) -> None:
         self._owners: dict[int, list[tuple[str, T, bool]]] = {}
@@ -55,7 +55,7 @@ class Ports(Generic[T]):
         return exact or [owner for bound, owner, _ in entries if bound == ANY_ADDRESS]
 
     def clear(self) -> list[T]:
-        """Free all ports, and return their owners. The next free port stays the same."""
+        """Release all ports and return their owners. This does not reset the counter for allocating free ports."""
         owners = [owner for entries in self._owners.values() for _, owner, _ in entries]
         self._owners.clear()
         return owners

@@ -1,6 +1,6 @@
-"""Resolver: looks up names and addresses of the simulated network.
+"""Name resolution for the simulated network.
 
-It uses the hosts of a `Medium`, and no real resolver. IPv4 only.
+Names are looked up among the hosts of a `Medium`, never in real DNS. Only IPv4 is supported.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ AddressInfo = tuple[int, int, int, str, Address]
 
 
 class Resolver:
-    """Looks up the hosts of one network."""
+    """Resolves host names and addresses on one simulated network."""
 
     def __init__(self, medium: Medium) -> None:
         self._medium = medium
@@ -63,7 +63,10 @@ class Resolver:
         ]
 
     def getnameinfo(self, sockaddr: Sequence[Any], flags: int = 0) -> tuple[str, str]:
-        """Return the host name and port of an address. The address is kept if it has no name or with NI_NUMERICHOST."""
+        """Return the host name and port of an address.
+
+        The numeric address is returned instead of a name if it has no name or if `NI_NUMERICHOST` is set.
+        """
         address, port = str(sockaddr[0]), str(sockaddr[1])
         if flags & socket.NI_NUMERICHOST:
             return address, port
@@ -72,7 +75,7 @@ class Resolver:
 
 
 def check_family(options: dict[str, Any]) -> None:
-    """Raise socket.gaierror if a call asks for another address family than IPv4."""
+    """Raise `socket.gaierror` if the requested address family is not IPv4."""
     if options.get("family", 0) not in (socket.AF_UNSPEC, socket.AF_INET):
         raise _only_ipv4()
 
@@ -81,7 +84,7 @@ def port_number(port: str | int | None) -> int:
     """Convert a port to an integer. Raises `ValueError` or `OverflowError` if it is invalid."""
     number = int(port or 0)
     if not 0 <= number <= 65_535:
-        raise OverflowError(f"port {number} must be 0 to 65535")
+        raise OverflowError(f"port {number} must be between 0 and 65535")
     return number
 
 

@@ -16,7 +16,7 @@ class RoundTrips:
         self._mean_s = self._variance_s = math.nan
 
     def add(self, round_trip_s: float) -> None:
-        """Add a measurement from a segment that was not retransmitted."""
+        """Add a round-trip time sample. The sample must come from a segment that was not retransmitted."""
         if math.isnan(self._mean_s):
             self._mean_s, self._variance_s = round_trip_s, round_trip_s / 2
         else:
@@ -24,7 +24,7 @@ class RoundTrips:
             self._mean_s += (round_trip_s - self._mean_s) / 8
 
     def timeout_s(self, attempts: int, longest_s: float) -> float:
-        """Return the timeout after a number of failed attempts. It doubles each time, up to `longest_s`."""
+        """Return the retransmission timeout, which doubles with each failed attempt up to `longest_s`."""
         if math.isnan(self._mean_s):
             first_s = _FIRST_TIMEOUT_S
         else:

@@ -31,7 +31,7 @@ class Segment:
 
     @property
     def end(self) -> int:
-        """The number after its last byte."""
+        """The sequence number that follows the segment's last byte."""
         return self.number + len(self.data) + self.syn + self.fin
 
     def __str__(self) -> str:
@@ -42,13 +42,13 @@ class Segment:
 
 
 class Wire(Protocol):
-    """Sends the segments of a socket."""
+    """The interface through which a TCP socket sends its segments."""
 
     medium: Medium
 
     @property
     def segment_bytes(self) -> int:
-        """The maximum payload of one segment."""
+        """The maximum payload size of one segment, in bytes."""
         ...
 
     def send(self, segment: Segment, text: str) -> float:

@@ -1,6 +1,6 @@
-"""TcpStack: the connections and listeners of one simulated host, and its answers to segments without a connection.
+"""`TcpStack`, which manages the connections and listeners of one simulated host.
 
-The layers above read and write through a `TcpSocket`.
+It also answers segments that belong to no connection. Higher layers read and write through a `TcpSocket`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class TcpStack:
         self._stacks = stacks
 
     def dial(self, remote: Address, local_port: int = 0) -> TcpSocket:
-        """Begin to connect. Raises OSError if the host is down or has no free port."""
+        """Start opening a connection. Raises `OSError` if the host is down or has no free port."""
         if not self._host.alive:
             raise OSError(errno.ENETDOWN, f"the simulated host {self._host.name!r} is down")
         address = source_address(self._host, remote[0])

@@ -35,7 +35,7 @@ _FIN_WAIT_S = 60.0
 
 @dataclasses.dataclass(slots=True)
 class _SentSegment:
-    """A sent segment without an acknowledgement."""
+    """A segment that has been sent but not yet acknowledged."""
 
     segment: Segment
     end: int
@@ -88,14 +88,14 @@ class TcpSocket:
         self._expiry: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Send the SYN."""
+        """Start the handshake by sending a SYN segment."""
         self._send_new(Segment(self._next, syn=True), "SYN")
 
     # --------------------------------------------------------------------------------------- the process
 
     @property
     def room(self) -> int:
-        """Number of bytes that `write` accepts now."""
+        """The number of bytes that `write` can currently accept."""
         if self.gone:
             return SEND_BUFFER_BYTES
         return max(0, SEND_BUFFER_BYTES - self._unsent.size - (self._next - self._acked))
@@ -107,22 +107,22 @@ class TcpSocket:
             self._pump()
 
     def shut(self) -> None:
-        """Send a FIN after all data."""
+        """Close the write side by sending a FIN after all pending data."""
         self._fin_wanted = True
         self._pump()
 
     @property
     def readable(self) -> int:
-        """Bytes that wait to be read."""
+        """The number of bytes available to read."""
         return self._inbox.size
 
     @property
     def at_end(self) -> bool:
-        """Whether everything was read, and the peer has sent its FIN."""
+        """Whether the peer has sent a FIN and all received data has been read."""
         return self._fin_received and not self._inbox.size
 
     def read_into(self, buffer: memoryview) -> int:
-        """Move bytes into the buffer, and return their number."""
+        """Move received data into the buffer, and return the number of bytes moved."""
         data = self._inbox.take(buffer.nbytes)
         filled = len(data)
         buffer[:filled] = data
@@ -231,7 +231,11 @@ class TcpSocket:
             self._fin_received = True
 
     def _schedule_ack(self, size: int, in_order: bool) -> None:
-        """Schedule an acknowledgement; it is sent soon if a segment was lost, or if the peer waits for room."""
+        """Schedule an acknowledgement.
+
+        It is sent without the usual delay if a segment arrived out of order or the peer may be waiting for window
+        space.
+        """
         owed = self._unacked_bytes
         self._unacked_bytes = owed + size
         if not in_order or self._unacked_bytes >= _ACK_BYTES > owed:
@@ -324,7 +328,7 @@ class TcpSocket:
         self._emit(Segment(self._next), "")
 
     def _emit(self, segment: Segment, text: str) -> float:
-        """Send a segment with the present acknowledgement and window."""
+        """Send a segment with the current acknowledgement number and window size."""
         self._unacked_bytes = 0
         self._advertised_edge = self._new_edge()
         segment.ack = self._expected
@@ -342,7 +346,7 @@ class TcpSocket:
         return self._round_trips.timeout_s(self._attempts, longest_s)
 
     def _arm(self) -> None:
-        """Schedule `_on_timeout` for `_due` or earlier."""
+        """Set the timer so that `_on_timeout` runs no later than the time in `_due`."""
         if self._timer is not None:
             if self._timer_at <= self._due:
                 return
@@ -373,4 +377,4 @@ class TcpSocket:
 
 
 def _nothing() -> None:
-    """Do nothing. This is the callback while no process owns the socket."""
+    """Do nothing. This is the placeholder callback for a socket that no process owns."""

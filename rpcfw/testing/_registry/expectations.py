@@ -29,7 +29,7 @@ def ensure(truth: bool, otherwise: str) -> None:
 
 
 class Watch:
-    """Reads one watch of a registry and checks the invariants of every snapshot."""
+    """A wrapper around a registry watch that checks the invariants of every snapshot it reads."""
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
         self._place = place
@@ -74,7 +74,7 @@ class Watch:
         )
 
     async def until_true(self, condition: Callable[[Snapshot], bool], wanted: str) -> None:
-        """Read until a snapshot meets the condition. The last one that was read counts as well."""
+        """Read snapshots until one meets the condition. The most recently read snapshot is checked first."""
         try:
             async with asyncio.timeout(self._place.patience_s):
                 while self._last is None or not condition(self._last):
@@ -123,7 +123,7 @@ async def settle() -> None:
 
 
 def tasks_here() -> set[asyncio.Task[Any]]:
-    """Return the tasks of the current host. In a simulation, the store's hosts have unrelated tasks."""
+    """Return the tasks of the current host, which excludes the tasks of any simulated hosts that run the store."""
     host = current_host()
     return {task for task in asyncio.all_tasks() if getattr(task, "host", None) is host}
 
@@ -157,7 +157,7 @@ async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
     except TimeoutError:
         raise AssertionError(f"the call did not finish within {place.patience_s:g} s") from None
     if refusal is None:
-        raise AssertionError(f"did not raise {codes[0].name}")
+        raise AssertionError(f"the call did not raise {codes[0].name}")
     ensure(refusal.code in codes, f"raised {refusal!r} instead of {codes[0].name}")
     ensure(bool(refusal.message), "the error has no message")
 
@@ -169,7 +169,7 @@ async def enter(registry: Registry, entry: Registration) -> None:
 
 
 async def ended(watch: Watch) -> None:
-    """Expect the end of a watch."""
+    """Assert that a watch has ended."""
     try:
         snapshot = await watch.next()
     except StopAsyncIteration:

@@ -39,7 +39,7 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
 
 
 async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
-    """Check that a restarted server replaces its registration immediately, and the old lease's expiry is harmless."""
+    """Check that a restarted server replaces its registration immediately and keeps it when the old lease expires."""
     old, new, other = registration(weight=100), registration(weight=10), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()
@@ -50,7 +50,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
         await place.crash(dying)
         async with server.register(new):
             await watch.until(new, other)
-            await place.crash(witness)  # its lease is the later one
+            await place.crash(witness)  # this server's lease expires later
             await watch.until(new)
             await ended.aclose()
         await dying.close()
@@ -61,7 +61,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
 
 
 async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
-    """Check that known servers remain during an outage, and that `problem` is set only while it lasts."""
+    """Check that a watch keeps its known servers during an outage, and that `problem` is only set during the outage."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch), server.register(one):
         await watch.until(one)

@@ -1,4 +1,4 @@
-"""A registry for tests: a store in memory that servers and clients share.
+"""An in-memory registry for tests, with a store that servers and clients share.
 
 There is one store for each event loop, so that tests with different seeds share nothing. The store itself is in
 `rpcfw.registry.memory`.
@@ -38,7 +38,7 @@ class FakeRegistry:
 
     @property
     def store(self) -> MemoryStore:
-        """The store of the running loop; `stop` and `start` simulate an outage."""
+        """The shared store for the running event loop. Call its `stop` and `start` methods to simulate an outage."""
         loop = asyncio.get_running_loop()
         if loop not in self._stores:
             self._stores[loop] = MemoryStore(lease_s=self._lease_s)

@@ -34,7 +34,7 @@ class Place(Protocol):
     patience_s: float
 
     def open(self) -> Registry:
-        """Return a new registry for this store, as another process would create it. The test closes it."""
+        """Return a new, independent registry that is connected to this store. The test closes the registry."""
         ...
 
 
@@ -52,8 +52,8 @@ class Leases(Place, Protocol):
     async def crash(self, registry: Registry) -> None:
         """Simulate a crash of the process that owns a registry, so that it stops renewing without deregistering.
 
-        Its leases must expire within `patience_s`. The test later exits its `register` blocks and closes it. Those
-        calls must not raise an error or reach the store.
+        The registry's leases must expire within `patience_s`. The test later exits the `register` blocks and closes
+        the registry. Neither step may raise an error or reach the store.
         """
         ...
 

@@ -38,7 +38,7 @@ _played = pytest.StashKey["Simulation"]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options for seeds."""
+    """Add the command-line options that select simulation seeds."""
     group = parser.getgroup("rpcfw", "simulated clusters")
     group.addoption(
         "--rpcfw-seeds",
@@ -58,7 +58,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
-    """Register the marker before tests are imported, unless the project has its own `seeds` or `simulation`."""
+    """Register the plugin's marker before tests are imported.
+
+    This is skipped if the project defines its own `seeds` marker or `simulation` fixture.
+    """
     config = session.config
     declared = any(line.startswith(_MARK) for line in config.getini("markers"))
     # The plugins include conftest modules.
@@ -151,7 +154,7 @@ def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
 
 
 def _reject_dependent_fixtures(item: pytest.Function) -> None:
-    """Reject other fixtures that depend on `simulation`, because they would keep the cluster of the first seed."""
+    """Reject fixtures that depend on `simulation`, because they would keep using the first seed's cluster."""
     definitions: Mapping[str, Sequence[Any]] = item._fixtureinfo.name2fixturedefs
     others = [name for name, found in definitions.items() if found and _SIMULATION in found[-1].argnames]
     if others:
@@ -167,7 +170,7 @@ def _reject_dependent_fixtures(item: pytest.Function) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
-    """Hide from other plugins that a simulated test is async, as they would run it on their own event loop."""
+    """Make simulated async tests look synchronous, so that other plugins do not run them on their own event loops."""
     _take_over(metafunc.definition)
     return (yield)
 
@@ -183,7 +186,7 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
 
 
 def _take_over(item: pytest.Function) -> None:
-    """Replace a simulated test by a synchronous function."""
+    """Replace a simulated async test with a synchronous wrapper."""
     test = item.obj
     if _runs_per_seed(item):
         play = functools.partial(_play_seeds, item, test)
@@ -208,7 +211,7 @@ def _runs_per_seed(item: pytest.Function) -> bool:
 
 
 def _takes(item: pytest.Function, name: str) -> bool:
-    """Return whether the test has a parameter for this plugin's fixture of that name."""
+    """Return whether the test requests the named fixture and that fixture is provided by this plugin."""
     fixtures = item._fixtureinfo
     if name not in fixtures.argnames or not _is_ours(fixtures.name2fixturedefs.get(name)):
         return False
@@ -218,7 +221,7 @@ def _takes(item: pytest.Function, name: str) -> bool:
 
 
 def _is_ours(definitions: Sequence[Any] | None) -> bool:
-    """Whether the fixture definition that takes precedence, the last one, is this plugin's."""
+    """Return whether the active definition of a fixture comes from this plugin. The last definition is active."""
     return definitions is not None and bool(definitions) and definitions[-1].func.__module__ == __name__
 
 
