@@ -1,7 +1,7 @@
 """Graceful shutdown: deregister, wait for calls to finish, then cancel the remaining ones.
 
-`Server._end` runs these steps in order. After the first step it stops listening and asks clients to disconnect. After
-the last it exits the lifespan.
+`Server._end` runs these steps in order. After deregistering, the server stops listening and asks clients to disconnect.
+After cancelling the remaining calls, the server exits the lifespan.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ def check_lifespan(source: object) -> None:
     if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
         raise TypeError(f"lifespan={_name(source)} must be decorated with @contextlib.asynccontextmanager")
     if not is_manager(source) and not callable(source):
-        raise TypeError(f"lifespan={source!r} cannot be entered: write {_EXAMPLE}")
+        raise TypeError(f"lifespan={source!r} is not an async context manager: write {_EXAMPLE}")
 
 
 def failed_in(error: BaseException) -> str:
@@ -54,12 +54,12 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
         manager: Any = source() if callable(source) and not is_manager(source) else source
         if not is_manager(manager):
             raise TypeError(
-                f"{_name(source)} returned {manager!r}, which cannot be entered: write {_EXAMPLE}"
+                f"{_name(source)} returned {manager!r}, which is not an async context manager: write {_EXAMPLE}"
             )
         if isinstance(manager, _Once) and not hasattr(manager, "args"):
             name = _name(manager)
             raise RuntimeError(
-                f"{name}() can only be entered once; pass the function instead: lifespan={name}"
+                f"{name}() can only be entered once; pass the function instead: `lifespan={name}`"
             )
         value = await manager.__aenter__()
     except Exception as error:
@@ -116,7 +116,7 @@ class Lifespan:
         self.context = contextvars.Context()
 
     async def enter(self) -> None:
-        """Enter the lifespan. Its exceptions propagate, and cancelling this call cancels it."""
+        """Enter the lifespan and propagate its exceptions. Cancelling this call also cancels the lifespan."""
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
         self.context = contextvars.copy_context()
@@ -132,7 +132,7 @@ class Lifespan:
         self._task.add_done_callback(self._ended)
 
     async def leave(self, patience_s: float) -> None:
-        """Exit the lifespan. Its exceptions propagate, and TimeoutError is raised after `patience_s` seconds."""
+        """Exit the lifespan and propagate its exceptions. Raises TimeoutError after `patience_s` seconds."""
         if self._task is None:
             return
         self._patience_s = patience_s

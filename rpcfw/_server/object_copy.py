@@ -27,14 +27,15 @@ _FIX = "define __getstate__ and __setstate__ to recreate it in the other process
 
 
 class ObjectCopy(NamedTuple):
-    """The state of a served object.
+    """A snapshot of a served object, used to recreate the object in another process.
 
     Attributes:
-        module: the module of its class.
-        qualname: the name of its class.
+        module: the module of the object's class.
+        qualname: the qualified name of the object's class.
         attributes: the pickled attributes; None for those that cannot be pickled.
-        outlines: a description of each attribute that cannot be pickled, to compare it with the default one.
-        whole: the pickled object instead, if its class customizes pickling.
+        outlines: a description of each attribute that cannot be pickled, for comparison with the same attribute of a
+            default instance.
+        whole: the whole pickled object. It is used instead of `attributes` if the class customizes pickling.
     """
 
     module: str
@@ -45,7 +46,7 @@ class ObjectCopy(NamedTuple):
 
     @classmethod
     def of(cls, served: object) -> ObjectCopy:
-        """Capture the current state of an object. Logs a warning if configuration may be left out."""
+        """Capture the current state of an object. Logs a warning if some of its configuration may not be copied."""
         kind = type(served)
         customized = any(getattr(kind, hook) is not getattr(object, hook) for hook in _HOOKS)
         if customized and (whole := _pickled(served)):
@@ -60,7 +61,7 @@ class ObjectCopy(NamedTuple):
         return cls(kind.__module__, kind.__qualname__, attributes, left_out)
 
     def restore(self) -> Any:
-        """Create the object in this process."""
+        """Recreate the object in the current process."""
         if self.whole is not None:
             return pickle.loads(self.whole)
         kind: Any = importlib.import_module(self.module)
@@ -86,7 +87,11 @@ class ObjectCopy(NamedTuple):
     def _differences(
         self, default: object, values: dict[str, Any], missing: set[str]
     ) -> tuple[dict[str, Any], set[str]]:
-        """Return the values to set on a default instance, and the attributes for which it has no valid substitute."""
+        """Compare the captured state with a default instance of the class.
+
+        Returns the values to set on that instance, and the names of the uncopied attributes whose default value cannot
+        be used.
+        """
         own, pickled = _attributes(default), _pickled_attributes(default)
         changed = {
             name
@@ -136,7 +141,7 @@ class _Buffer(io.BytesIO):
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any, /) -> Any:
-        """Replace a lock with a new one."""
+        """Pickle a lock as a new, unlocked lock."""
         return (_new_lock, (_REENTRANT[type(value)],)) if type(value) in _REENTRANT else NotImplemented
 
 
@@ -182,7 +187,10 @@ def _attributes(instance: object) -> dict[str, Any]:
 
 
 def _generators(values: Mapping[str, object]) -> set[str]:
-    """Return the names of random generators, whose copies would produce the same numbers in every process."""
+    """Return the names of the attributes that hold random number generators.
+
+    Copies of a generator would produce the same numbers in every process.
+    """
     return {name for name, value in values.items() if "random" in type(value).__module__.split(".")}
 
 

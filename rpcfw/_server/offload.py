@@ -51,7 +51,7 @@ class Executors:
         return id(served)
 
     def copy_objects(self) -> None:
-        """Capture the state of the registered objects, so that every process starts with the same one."""
+        """Capture the state of the registered objects, so that every process starts with the same state."""
         self._copies = {key: ObjectCopy.of(served) for key, served in self._objects.items()}
 
     def copy_of(self, key: int) -> ObjectCopy:
@@ -79,7 +79,7 @@ class Executors:
         return self._processes
 
     def replace(self, broken: Executor) -> None:
-        """Discard a broken process pool, so that the next call creates a new one. Repeated reports are ignored."""
+        """Discard a broken process pool, so that the next call creates a new pool. Repeated calls do nothing."""
         if broken is self._processes:
             self._processes = None
             broken.shutdown(wait=False)
@@ -173,7 +173,7 @@ def thread_handler(call_it: Callable[..., Any], executors: Executors) -> Handler
 
 
 async def _run_in_thread(executor: Executor | None, work: Callable[[], Any]) -> Any:
-    """Run `work` in a thread. On cancellation, wait for it if it has started, and skip it otherwise.
+    """Run `work` in a thread. If the call is cancelled, wait for `work` if it has started, or skip it otherwise.
 
     As a result, a handler counts as running until its thread has finished.
     """
@@ -268,7 +268,7 @@ class _Outcome(NamedTuple):
     needs_copy: bool = False
 
     def failure(self) -> Exception:
-        """Return an exception with the same name and text, whose cause holds the remote traceback."""
+        """Return an exception with the remote exception's name and message, and the remote traceback as its cause."""
         failure: Exception = type(self.name, (Exception,), {})(self.text)
         failure.__cause__ = _RemoteTraceback(self.trace)
         return failure

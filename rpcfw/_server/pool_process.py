@@ -1,7 +1,7 @@
 """Worker processes of a server, which ignore signals that are meant for the server.
 
-Ctrl-C in a terminal signals every process of the group, and `systemctl stop` every process of the service. The server
-then drains, and needs its workers until the last call has ended.
+Ctrl-C in a terminal signals every process of the group, and `systemctl stop` signals every process of the service. The
+server then drains, and needs its workers until the last call has ended.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class PoolProcess(SpawnProcess):
-    """A process that ends with its parent or by `kill`, but ignores SIGINT and SIGTERM."""
+    """A worker process that ignores SIGINT and SIGTERM. It exits when its parent exits or when `kill` is called."""
 
     _line_buffering = False
 
@@ -45,7 +45,7 @@ class PoolProcess(SpawnProcess):
         super().run()
 
     def terminate(self) -> None:
-        """Kill the process: a broken pool terminates its remaining processes and waits for their end."""
+        """Kill the process with SIGKILL, because it ignores SIGTERM and a broken pool waits for it to exit."""
         self.kill()
 
 

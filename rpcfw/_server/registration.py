@@ -117,7 +117,7 @@ class ServiceRegistration:
         await self.leave()
 
     def refusal(self, endpoint: str | Endpoint) -> str:
-        """Return the reason why the registry is read-only, or an empty string if it accepts registrations.
+        """Return a message that explains why the registry is read-only, or an empty string if it is writable.
 
         You can call this before the server starts.
         """
@@ -157,8 +157,8 @@ class ServiceRegistration:
     async def _enter(self, stack: contextlib.AsyncExitStack, registration: Registration) -> None:
         """Register, and retry until it succeeds.
 
-        A registry only retries within its own timeout and then raises. A server must keep trying with any registry
-        implementation, so it has its own retry loop.
+        A registry only retries until its own timeout and then raises an error. The server must keep trying with any
+        registry implementation, so this method has its own retry loop.
         """
         is_logged = False
         while True:
@@ -187,15 +187,15 @@ class ServiceRegistration:
         server = self._server
         if not server.endpoints:
             raise ValueError(
-                f"{server!r} is not serving yet: enter it first, as in "
-                "async with server, rpcfw.register(server, registry)"
+                f"{server!r} is not serving yet: start the server first, for example with "
+                "`async with server, rpcfw.register(server, registry)`"
             )
         endpoints = self._endpoints or server.endpoints
         for endpoint in endpoints:
             if endpoint.host in _WILDCARDS and endpoint.scheme in NETWORK_SCHEMES:
                 raise ValueError(
-                    f"{endpoint.address} is a wildcard address that clients cannot connect to: set the real one with "
-                    f"advertise=, such as {endpoint.scheme}://10.0.0.5:{endpoint.port}"
+                    f"{endpoint.address} is a wildcard address that clients cannot connect to: "
+                    f"set a reachable address with advertise=, such as {endpoint.scheme}://10.0.0.5:{endpoint.port}"
                 )
         started_at = wall_clock()
         return tuple(
@@ -242,12 +242,14 @@ def register(
     """
     if not isinstance(server, ListeningServer):
         raise TypeError(
-            f"{server!r} is not a server: serve it first, as in "
-            "async with rpcfw.serve(...) as server, rpcfw.register(server, registry)"
+            f"{server!r} is not a server: create a server with `rpcfw.serve` first, for example "
+            "`async with rpcfw.serve(...) as server, rpcfw.register(server, registry)`"
         )
     _check_types(weight, labels)
     if weight is not None and weight < 0:
-        raise ValueError(f"weight={weight!r} must be 0 or more; 100 is usual, and 0 gets no calls")
+        raise ValueError(
+            f"weight={weight!r} must be 0 or more; the default is 100, and a server with weight 0 gets no calls"
+        )
     given = [advertise] if isinstance(advertise, str | Endpoint) else advertise
     endpoints = [Endpoint.parse(endpoint) for endpoint in given]
 
@@ -263,9 +265,9 @@ def register(
 
 def _check_types(weight: object, labels: object) -> None:
     if weight is not None and (not isinstance(weight, int) or isinstance(weight, bool)):
-        raise TypeError(f"weight={weight!r} must be a whole number, 0 or more; 100 is usual")
+        raise TypeError(f"weight={weight!r} must be a whole number, 0 or more; the default is 100")
     is_text = isinstance(labels, Mapping) and all(
         isinstance(part, str) for pair in labels.items() for part in pair
     )
     if labels is not None and not is_text:
-        raise TypeError(f'labels={labels!r} must be a mapping of text to text, such as {{"zone": "a"}}')
+        raise TypeError(f'labels={labels!r} must be a mapping of strings to strings, such as {{"zone": "a"}}')

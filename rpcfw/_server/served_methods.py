@@ -45,7 +45,7 @@ def serve_methods(
     """Number the methods of all services and wrap them in the middleware.
 
     Raises:
-        InterfaceError: two implementations serve the same name.
+        InterfaceError: two implementations provide a service with the same name.
         ValueError: the middleware is in the wrong order.
     """
     entries: list[ServedMethod | None] = [None]
@@ -73,7 +73,10 @@ def serve_methods(
 
 
 def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]:
-    """Return (implementation, service) pairs, skipping secondary services that another implementation serves first."""
+    """Return the (implementation, service) pairs to serve.
+
+    An implementation's additional service is skipped if it is the primary service of another implementation.
+    """
     firsts = [spec_of(implementation) for implementation in implementations]
     names = {spec.name for spec in firsts}
     return [
@@ -85,7 +88,7 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
 
 
 def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
-    """Raise ValueError if an `IdempotencyCache` comes before authentication or is hidden inside `only_for`."""
+    """Raise ValueError if an `IdempotencyCache` comes before authentication middleware or is wrapped in `only_for`."""
     remembers = False
     for wrap in middleware:
         remembers = remembers or isinstance(wrap, IdempotencyCache)

@@ -112,7 +112,9 @@ class Server:
         check_middleware(middleware)
         check_number(grace_s, "grace_s")
         if isinstance(listen, str | Endpoint):
-            raise TypeError(f"listen={str(listen)!r} is one endpoint: write listen=[{str(listen)!r}]")
+            raise TypeError(
+                f"listen={str(listen)!r} must be a list of endpoints: write `listen=[{str(listen)!r}]`"
+            )
         self.limits = limits or Limits()
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
@@ -206,7 +208,7 @@ class Server:
         """
         if (listen or share_ports) and self.endpoints:
             raise ValueError(
-                f"{self!r} is already listening: return it before it is started, or do not override its endpoints"
+                f"{self!r} is already listening: return a server that is not started, or do not override its endpoints"
             )
         if observers:
             self._observe(observers)
@@ -227,7 +229,7 @@ class Server:
 
     @property
     def listen(self) -> tuple[Endpoint, ...]:
-        """The configured endpoints. Unlike in `endpoints`, a port may be 0."""
+        """The endpoints as they were configured, where a port may be 0. Use `endpoints` to get the actual ports."""
         return tuple(self._listen)
 
     @property
@@ -309,16 +311,16 @@ class Server:
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
         """Register a function to run at the start of a graceful shutdown, for example to leave a registry.
 
-        The server waits up to 2 seconds for it, and does not wait if you call `close`.
+        The server waits up to 2 seconds for the function to finish. If you call `close`, the server does not wait.
         """
         self._drain.before.append(leave)
 
     async def drain(self, grace_s: float | None = None) -> None:
         """Shut down gracefully: stop listening, ask clients to disconnect, and wait for calls to finish.
 
-        Calls from clients that have not received the notice yet are still served. Handlers that are still running after
-        the grace period are cancelled. Cancelling this call closes the server immediately. If you call it more than
-        once, all calls wait for the same shutdown. Exceptions from the lifespan propagate.
+        Calls that a client sends before it is asked to disconnect are still served. Handlers that are still running
+        after the grace period are cancelled. Cancelling this call closes the server immediately. If you call it more
+        than once, all calls wait for the same shutdown. Exceptions from the lifespan propagate.
 
         Args:
             grace_s: the grace period in seconds. Defaults to the server's `grace_s`.
@@ -361,7 +363,7 @@ class Server:
         for endpoint in endpoints:
             if not has_transport(endpoint, self._transports):
                 raise ValueError(
-                    f"{endpoint} needs a transport for {endpoint.scheme}://, and this server has none"
+                    f"{endpoint} needs a transport for {endpoint.scheme}://, but this server has no such transport"
                 )
         return endpoints
 

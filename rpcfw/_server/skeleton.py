@@ -102,7 +102,7 @@ def _check_implemented(implementation: Any, function: Callable[..., Any], method
     if abstract or (getattr(cls, "_is_protocol", False) and _does_nothing(written)):
         name = type(implementation).__qualname__
         raise InterfaceError(
-            f"{name} does not implement the method {method.attribute!r} of {method.service}: the one in "
+            f"{name} does not implement the method {method.attribute!r} of {method.service}: the definition in "
             f"{cls.__qualname__} has no body; override it in {name}"
         )
 

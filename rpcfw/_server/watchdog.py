@@ -25,8 +25,8 @@ class Watchdog:
     """Watches an event loop from a separate thread. Call `start` on the loop; `stop` ends the thread.
 
     Args:
-        threshold_s: the time that one iteration of the loop may take. A longer one is reported once.
-        methods: maps the code of each handler to its name for reports.
+        threshold_s: the maximum duration of a loop iteration, in seconds. Each longer iteration is reported once.
+        methods: maps each handler's code object to the method name to report.
     """
 
     def __init__(self, threshold_s: float, methods: Mapping[CodeType, str]) -> None:

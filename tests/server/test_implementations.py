@@ -68,7 +68,7 @@ async def refusal(implementation: Any) -> str:
 async def test_a_method_left_to_its_interface_is_refused_by_name(attribute: str, owner: str) -> None:
     half = type("Half", (Orders,), {name: vars(Whole)[name] for name in METHODS if name != attribute})
     assert await refusal(half()) == (
-        f"Half does not implement the method {attribute!r} of tests.Orders: the one in {owner} has no body; "
+        f"Half does not implement the method {attribute!r} of tests.Orders: the definition in {owner} has no body; "
         "override it in Half"
     )
 

@@ -176,8 +176,8 @@ async def generator() -> AsyncIterator[None]:
     [
         (coroutine, "must be decorated with @contextlib.asynccontextmanager"),
         (generator, "must be decorated with @contextlib.asynccontextmanager"),
-        (5, "lifespan=5 cannot be entered"),
-        (lambda: 5, "returned 5, which cannot be entered"),
+        (5, "lifespan=5 is not an async context manager"),
+        (lambda: 5, "returned 5, which is not an async context manager"),
     ],
 )
 async def test_what_is_no_lifespan_is_refused_with_the_fix(source: Callable[[], Any], fix: str) -> None:
@@ -195,7 +195,7 @@ async def test_a_context_manager_that_works_once_is_named_when_a_second_server_h
     async with rpcfw.serve(Shop(), lifespan=opened):
         with pytest.raises(
             RuntimeError,
-            match=r"database\(\) can only be entered once.* the function instead: lifespan=database",
+            match=r"database\(\) can only be entered once.* the function instead: `lifespan=database`",
         ):
             await rpcfw.serve(Shop(), lifespan=opened).start()
 

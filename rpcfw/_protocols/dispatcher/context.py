@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 class ServerContext(msgspec.Struct, kw_only=True, eq=False):
     """The server-side state of a call in progress.
 
-    A protocol subclasses this and implements `reply` and `fail` to send the outcome. Handlers can access it as
-    `rpcfw.current_call().server_context`. The dispatcher manages all attributes except `request_bytes` and `principal`.
+    A protocol subclasses this and implements `reply` and `fail` to send the outcome. Handlers can access the instance
+    as `rpcfw.current_call().server_context`. The dispatcher manages all attributes except `request_bytes` and
+    `principal`.
 
     Example:
         ```python
@@ -37,7 +38,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         request_bytes: the size of the arguments, for observers. Set by the protocol.
         principal: the authenticated caller. Set by the authentication middleware.
         deadline: the call's deadline on the event loop's clock.
-        task: the handler's task. False before it starts, and None after it ends.
+        task: the handler's task. False before the task starts, and None after the task ends.
         held: the number of bytes that this call holds from the memory budget.
         cancelled: whether the handler has been cancelled.
         begun: whether the call reached the handler. Only set if the server has middleware.
@@ -78,13 +79,14 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         Raises:
             RpcError: the protocol does not support reply metadata.
         """
-        raise RpcError(Code.FAILED_PRECONDITION, "this protocol sends no metadata with a reply")
+        raise RpcError(Code.FAILED_PRECONDITION, "this protocol does not support reply metadata")
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
         """Send the handler's result. For a streaming method, `result` is an async iterator to consume.
 
         This runs in the handler's task and counts as part of the call. You can implement it as a coroutine function, or
-        as a regular function that returns None once everything is sent. If it raises, `fail` is called.
+        as a regular function that returns None once everything is sent. If this method raises an exception, `fail` is
+        called.
         """
         raise NotImplementedError
 
@@ -99,7 +101,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         raise NotImplementedError
 
     def sent(self, size: int, items: int = 0) -> None:
-        """Report to observers that `size` bytes of the reply were sent, containing `items` stream items."""
+        """Report to observers that `size` bytes of the reply, containing `items` stream items, were sent."""
         if self.observation is not None and items:
             self.observation.items(items, size, is_sent=True)
         elif self.observation is not None:

@@ -1,7 +1,7 @@
 """Runs a server's calls and manages their limits, tasks, deadlines, cancellation, memory and counters.
 
 The dispatcher is independent of frames and connections. `Dispatcher.run` runs every call except the small unary calls
-that the compiled core handles. Those also end here unless they return a small result.
+that the compiled core handles. The dispatcher also completes those calls, unless they return a small result.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Read = Callable[[ServedMethod], Sequence[Any]]
 
 
 class Dispatcher(Counts):
-    """Runs the calls of one server. The server creates it and passes it to each `ServerProtocol`.
+    """Runs the calls of one server. The server creates the dispatcher and passes it to each `ServerProtocol`.
 
     Example:
         ```python
@@ -100,7 +100,8 @@ class Dispatcher(Counts):
         Args:
             context: a new context for this call.
             path: the method path, such as `shop.Orders/get`.
-            read: returns the arguments, such as `lambda method: method.arguments({"order_id": 7})`.
+            read: a function that returns the call's arguments, such as
+                `lambda method: method.arguments({"order_id": 7})`.
             timeout_s: the number of seconds after which the handler is cancelled, or None for no timeout.
             metadata: the request metadata, as a mapping of lowercase names to `str` or `bytes`, or as an encoded
                 msgpack map.
@@ -115,7 +116,7 @@ class Dispatcher(Counts):
             if method is None:
                 raise RpcError(Code.UNIMPLEMENTED, f"there is no method {path!r} here", executed=False)
             if self.stopped:
-                raise RpcError(Code.UNAVAILABLE, "the server has shut down; call another one")
+                raise RpcError(Code.UNAVAILABLE, "the server has shut down; send the call to another server")
             if self.running >= self.max_running:
                 raise self.overload()
             arguments = tuple(variables.run(self._read, method, read))
@@ -174,7 +175,7 @@ class Dispatcher(Counts):
         context.held += size
 
     def start(self) -> None:
-        """Create the deadline timer in the server's context. Called when the server starts listening."""
+        """Create the deadline timer in the server's `contextvars` context. Called when the server starts listening."""
         self._timers()
 
     @property
@@ -202,7 +203,7 @@ class Dispatcher(Counts):
     # Methods for protocols that start calls themselves
 
     def refuse(self, path: str, peer: str, error: RpcError, *, known: bool = True) -> None:
-        """Count a request that was rejected before it became a call, and notify observers."""
+        """Count a request that was rejected before its handler could start, and notify observers."""
         self.refused += 1
         if self.observers:
             self.observers.refuse(path, peer, error, known=known)
@@ -215,10 +216,10 @@ class Dispatcher(Counts):
         error: RpcError,
         send: Callable[[RpcError], None],
     ) -> None:
-        """Reject a request. The caller receives `error`, or an authentication error if it may not see the reason.
+        """Reject a request with `error`, or with an authentication error if the caller may not see the reason.
 
-        `asked` is the requested method, or its name if it does not exist. Observers receive the same error as the
-        caller.
+        `asked` is the requested method, or the requested name if no such method exists. Observers receive the same
+        error as the caller.
         """
         # A caller that may request schemas may also learn that a method does not exist.
         spec, path = (DESCRIBE, asked) if isinstance(asked, str) else (asked.spec, asked.spec.path)
@@ -235,7 +236,7 @@ class Dispatcher(Counts):
     def overload(self) -> RpcError:
         """Return the error for a call that exceeds the limit on running handlers."""
         what = f"{self.max_running:,} handlers are running, which is this server's limit"
-        return _refusal(f"{what}; try again later or another server")
+        return _refusal(f"{what}; try again later or use another server")
 
     def no_memory(self) -> RpcError:
         """Return the error for a message that exceeds the server's memory budget."""
@@ -245,7 +246,7 @@ class Dispatcher(Counts):
         )
 
     def observe(self, context: ServerContext, call: Call) -> None:
-        """Create the observation for a call if the server has observers."""
+        """Create the `Observation` that records a call, if the server has observers."""
         observers = self.observers
         if observers:
             context.observation = Observation(

@@ -1,7 +1,7 @@
 """Hides the reason for a rejected request from unauthenticated callers.
 
-The reason reveals the server's methods and their parameters. If the server has authentication middleware, it therefore
-runs first, in a separate task. Accepted calls do not pass through here.
+The reason can reveal the server's methods and their parameters. If the server has authentication middleware, that
+middleware runs first, in a separate task. Accepted calls do not use this module.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ class Gate:
         self._asked: set[asyncio.Task[RpcError]] = set()
 
     def is_open_to(self, error: RpcError) -> bool:
-        """Return whether an error may be sent to any caller."""
+        """Return whether an error is safe to send without authenticating the caller first."""
         return self._admit is None or error.code not in _REVEALING_CODES
 
     def send_error(self, call: Call, error: RpcError, send: Callable[[RpcError], None]) -> None:
-        """Send `error` if the caller may make the call, and an authentication error otherwise.
+        """Send `error` if the caller is authorized to make the call. Otherwise, send an authentication error.
 
         Args:
             call: provides the caller's metadata and server context. Its arguments are ignored.
             error: an error for which `is_open_to` returns False.
-            send: called exactly once, possibly before this method returns.
+            send: the function that sends the error. It is called exactly once, possibly before this method returns.
         """
         if len(self._asked) >= _MAX_ASKED:
             busy = "too many rejected requests are waiting for authentication; try again later"
@@ -67,7 +67,7 @@ class Gate:
         task.add_done_callback(answer)
 
     def close(self) -> None:
-        """Cancel all pending checks."""
+        """Cancel all pending authentication checks."""
         asked, self._asked = self._asked, set()
         for task in asked:
             task.cancel()

@@ -1,4 +1,4 @@
-"""A server's methods as protocols call them: user code wrapped in middleware."""
+"""Wraps a server's method implementations in middleware, so that protocols can call them."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ class ServedMethod:
     Attributes:
         spec: the method's definition in the interface.
         path: the method's name on the wire, including the service name.
-        codec: encodes and decodes its messages for the native protocol.
-        handler: handles its calls, including middleware.
+        codec: encodes and decodes the method's messages for the native protocol.
+        handler: the method's handler, wrapped in the middleware.
         function: the coroutine function to call directly, or None if `handler` must be used.
-        is_plain: whether it takes one message and returns one message, without streams.
+        is_plain: whether the method takes one message and returns one message, without streams.
         guarded: whether middleware runs before the handler. If so, `ServerContext.begun` shows whether a call reached
             the handler.
         written: the handler without middleware.
@@ -108,7 +108,10 @@ class ServedMethod:
 
 
 class _Items:
-    """A handler's stream that restores the current call, since middleware may have run the handler in another task."""
+    """Wraps a handler's stream and restores the current call while it is iterated.
+
+    This is needed because middleware may have run the handler in another task.
+    """
 
     __slots__ = ("_call", "_items")
 
@@ -131,7 +134,7 @@ class _Items:
 
 
 def _with_start_marker(handler: Handler) -> Handler:
-    """Wrap a handler to record that it was reached. A call that middleware rejects earlier has not run.
+    """Wrap a handler to record that it has started. A call that middleware rejects before then counts as not run.
 
     The wrapper also converts `SystemExit`, which would stop the event loop if middleware runs the handler in its own
     task.

@@ -61,7 +61,7 @@ def unreadable_exception(codec: MethodCodec, error: BaseException, problem: Exce
 def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
     if is_redirect(error):
         return error
-    if isinstance(error, RpcError):  # the handler ran, whatever happened downstream
+    if isinstance(error, RpcError):  # the handler ran, even if the downstream call did not
         # Drop a downstream server's redirect: its target does not serve this service.
         details = {name: value for name, value in error.details.items() if name != REDIRECT_TO}
         own = RpcError(error.code, error.message, details, executed=True)
@@ -91,7 +91,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
 
     Args:
         path: the method that was called.
-        answer: the error that would otherwise be sent.
+        answer: the error to send, which may contain downstream addresses.
         error: the original error.
         dev: send `answer` unchanged.
     """
@@ -127,7 +127,7 @@ def how_to_declare(error: BaseException) -> str:
 
 
 def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
-    """Convert an error of a subclass to the declared class, dropping the subclass's extra data."""
+    """Convert an instance of a subclass to the declared error class, dropping the subclass's extra data."""
     if dataclasses.is_dataclass(declared.error) or all(isinstance(arg, _PLAIN) for arg in error.args):
         return declared.decode(declared.encode(error))
     return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

@@ -22,7 +22,7 @@ class ServerProtocol(Protocol):
 
     @property
     def endpoints(self) -> Sequence[str]:
-        """The URLs that the protocol listens on. After `start`, they contain the actual port numbers."""
+        """The URLs that the protocol listens on. After `start` returns, the URLs contain the actual port numbers."""
         ...
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
@@ -34,7 +34,8 @@ class ServerProtocol(Protocol):
     async def drain(self) -> None:
         """Stop listening and ask clients to send new calls elsewhere.
 
-        The server waits for this method and then for the calls in progress. It cancels both when the grace period ends.
+        The server waits for this method and then for the calls in progress. When the grace period ends, the server
+        cancels this method and the remaining calls.
         """
 
     async def close(self) -> None:

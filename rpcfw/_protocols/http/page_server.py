@@ -1,6 +1,6 @@
 """`PageServer` serves a few small pages over HTTP, for probes and metrics.
 
-It uses aiohttp. Each connection is closed after one answer, so that idle clients do not use up connections.
+It uses aiohttp. Each connection is closed after one response, so that idle clients do not use up connections.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class PageServer:
 
     @property
     def address(self) -> str:
-        """The host and port, such as `127.0.0.1:8080`. Once the server is listening, this has the actual port."""
+        """The host and port, such as `127.0.0.1:8080`. Once the server is listening, the actual port is used."""
         endpoint = self._listen if self._sockets is None else self._sockets.endpoint
         return endpoint.address.removeprefix("tcp://")
 
@@ -142,7 +142,7 @@ class PageServer:
 
 
 class _Rejected(asyncio.Protocol):
-    """Closes a connection above the limit."""
+    """An asyncio protocol that closes a new connection because the connection limit has been reached."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()

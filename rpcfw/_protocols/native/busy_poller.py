@@ -4,8 +4,8 @@ Sleeping and waking cost both sides tens of microseconds, which is more than man
 sleep would cost, and only then sleeping, costs at most twice the optimum (Karlin et al., "Competitive randomized
 algorithms for non-uniform problems", 1990). Mutexes, schedulers and virtual machines use the same strategy.
 
-Polling gains nothing if waking up is cheap, so this module compares wait times and CPU time with and without it. It
-performs no I/O.
+Polling gains nothing if waking up is cheap, so this module compares wait times and CPU time with and without polling.
+The module performs no I/O.
 """
 
 from __future__ import annotations
@@ -79,7 +79,10 @@ class _Record:
             self.work_asleep_s, self.work_from = now - self.work_from, now
 
     def is_worth_it(self) -> bool:
-        """Return whether polling shortens waits at little extra CPU cost. True until there are enough samples."""
+        """Return whether polling shortens waits at little extra CPU cost.
+
+        Returns True if there are not enough samples yet.
+        """
         if self.awake is None or len(self.asleep) < _FEWEST_SAMPLES:
             return True
         self.patience_s = max(self.asleep)
@@ -88,11 +91,11 @@ class _Record:
         return is_cheap and _median(self.awake) < _MAX_TIME_RATIO * _median(self.asleep)
 
     def pay(self) -> None:
-        """Reset the backoff after polling helped, so that it resumes at the next write."""
+        """Reset the backoff to its initial value, because polling reduced latency."""
         self.longer = _FIRST_PAUSE
 
     def wait(self) -> None:
-        """Double the backoff after polling did not help."""
+        """Double the backoff, because polling did not reduce latency."""
         self.longer = min(2 * self.longer, _LONGEST_PAUSE)
         self.pause = self.longer
         self.compare()
@@ -108,12 +111,14 @@ def _median(values: list[float]) -> float:
 
 
 class BusyPoller(PollPause):
-    """Keeps the event loop awake for a few iterations after each write. One is shared by a client's or server's links.
+    """Keeps the event loop polling for a few iterations after each write.
+
+    All connections of a client or server share one poller.
 
     Polling starts after a number of `expect` calls and continues while it shortens waits at little extra CPU cost. It
     stops if no frame arrives within `turns` iterations or within the longest wait measured without polling, or if
-    another process needs the core. If polling did not help, it backs off exponentially. During large messages it lasts
-    four times as long and is measured separately.
+    another process needs the core. If polling did not help, it backs off exponentially. While large messages are
+    transferred, polling lasts four times as long and is measured separately.
 
     Args:
         turns: the number of loop iterations to poll for, at about 1.5 microseconds each. 0 disables polling.
@@ -125,7 +130,7 @@ class BusyPoller(PollPause):
 
     def __init__(self, turns: int) -> None:
         if turns < 0:
-            raise ValueError(f"busy_poll_turns={turns} must be 0, for never, or more")
+            raise ValueError(f"busy_poll_turns={turns} must be 0 or more; 0 disables polling")
         self._turns = turns
         self.left = 0 if turns else sys.maxsize
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -181,7 +186,7 @@ class BusyPoller(PollPause):
             self._loop.call_soon(self._turn, context=self._context)
 
     def large(self) -> None:
-        """Record that part of a large message was written or read, so the peer's next frame will take longer."""
+        """Record that part of a large message was written or read, so the next frame is expected to take longer."""
         if not self._turns:
             return
         self._record.pause += self.left

@@ -56,7 +56,7 @@ def channel_to(
     shared: Shared,
     on_change: Callable[[], None] | None = None,
 ) -> Channel | DatagramChannel:
-    """Create a client's channel to an endpoint that passes `has_transport`. See `Channel` for the arguments."""
+    """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
     transport = transports.get(endpoint.scheme)
     return DatagramChannel(endpoint) if transport is None else Channel(endpoint, transport, shared, on_change)
 
@@ -167,13 +167,17 @@ class DatagramServer(asyncio.DatagramProtocol):
             raise ProtocolError(f"a datagram of {len(data)} bytes is shorter than a header")
         length, kind, flags, _, _, extra = HEADER.unpack_from(data)
         if length != len(data) - HEADER_BYTES:
-            raise ProtocolError(f"a datagram holds one frame; this one of {len(data)} bytes says {length}")
+            raise ProtocolError(
+                f"a datagram must hold exactly one frame, but has {len(data)} bytes while its header declares {length}"
+            )
         if kind == PING:
             assert self._transport is not None
             self._transport.sendto(frame(PONG, 0, 0, 0, extra), addr)
             return
         if kind != REQUEST or not flags & ONEWAY or not flags & METADATA:
-            raise ProtocolError("a datagram carries a one-way request that names its method, or a PING")
+            raise ProtocolError(
+                "a datagram must contain either a PING or a one-way request with a method name"
+            )
         self._request(extra, data[HEADER_BYTES:], addr)
 
     def _request(self, extra: int, body: bytes, addr: Any) -> None:
@@ -210,7 +214,7 @@ class Datagrams:
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The endpoints with their actual ports."""
+        """The endpoints that the server listens on, with their actual port numbers."""
         return tuple(listener.endpoint for listener in self._listening)
 
     async def listen(self, endpoint: Endpoint) -> None:
@@ -225,7 +229,7 @@ class Datagrams:
 
 
 class _Datagram(ServerContext):
-    """A call from a datagram. Its outcome is not sent."""
+    """The server context of a call that arrived in a datagram. No reply is sent."""
 
     address: Any
 

@@ -2,8 +2,8 @@
 
 The frames of one loop iteration are written together at its end, or earlier in batches whose size depends on the last
 read (see `expect`). A single call is therefore written immediately, and under load neither side waits for the other's
-whole iteration. A client disables early writes if its `WritePacer` measures that they are slower. Large messages take
-turns, have lower priority than small frames, and are never copied.
+whole iteration. A client disables early writes if its `WritePacer` measures that they are slower. Large messages are
+interleaved, have lower priority than small frames, and are never copied.
 """
 
 from __future__ import annotations
@@ -67,8 +67,9 @@ class FrameWriter(WriteBatcher):
 
     Attributes:
         limits: the peer's limits. This side's limits apply until the peer's HELLO arrives.
-        congested: whether the link's buffer is full. If so, callers should await `ready` before queueing more.
-        unsent: after the link has closed, the streams whose REQUEST was never written.
+        congested: whether the transport's write buffer is full. If so, callers should await `ready` before queueing
+            more.
+        unsent: the streams whose REQUEST frame was never written. Set when the connection closes.
     """
 
     __slots__ = ("_bulk", "_bulk_of", "_burst", "_pumping", "_read_number", "_waiting", "limits", "unsent")
@@ -116,7 +117,7 @@ class FrameWriter(WriteBatcher):
             self.schedule()
 
     def expect(self, frames: int, *, alone: bool = True) -> None:
-        """Choose the batch size after a read of `frames` frames, assuming that about as many will be sent soon.
+        """Choose the write batch size after reading `frames` frames, assuming that about as many will be sent soon.
 
         If several connections are in use, each writes once per loop iteration. The other connections keep both sides
         busy, and extra writes would cost more than the calls. A client detects this through its `WritePacer`. A server
@@ -143,11 +144,11 @@ class FrameWriter(WriteBatcher):
         self.batch = wanted * PARTS
 
     def pause(self) -> None:
-        """Stop writing, because the link's buffer is full."""
+        """Stop writing, because the transport's write buffer is full."""
         self.congested = True
 
     def resume(self) -> None:
-        """Resume writing after the link's buffer has drained."""
+        """Resume writing after the transport's write buffer has drained."""
         self.congested = False
         self.flush()
         if not self.congested:
@@ -155,18 +156,18 @@ class FrameWriter(WriteBatcher):
             self._schedule_pump()
 
     async def ready(self) -> None:
-        """Wait until the link is writable. This is safe to cancel."""
+        """Wait until the connection is writable. This is safe to cancel."""
         while self.congested:
             waiter = self._loop.create_future()  # a shared future would wake one iteration later
             self._waiting.append(waiter)
             await waiter
 
     def is_sending(self, stream: int) -> bool:
-        """Return whether a large message is being sent on a stream. The stream's other frames must wait for it."""
+        """Return whether a large message is being sent on a stream. If so, the stream's other frames must wait."""
         return stream in self._bulk_of
 
     async def sent(self, stream: int) -> bool:
-        """Wait until a stream's large message is written. Returns False if it was dropped or the link was lost."""
+        """Wait until a stream's large message is written. Returns False if it was dropped or the connection closed."""
         bulk = self._bulk_of.get(stream)
         return True if bulk is None else await asyncio.shield(self._end_of(bulk))
 
@@ -181,7 +182,7 @@ class FrameWriter(WriteBatcher):
         return done
 
     def drop(self, stream: int) -> bool:
-        """Discard a stream's large message. Returns True if part of it was sent, so the peer must be notified."""
+        """Discard a stream's large message. Returns True if it was partly sent, so the peer must be notified."""
         bulk = self._bulk_of.pop(stream, None)
         if bulk is None:
             return False
@@ -190,7 +191,7 @@ class FrameWriter(WriteBatcher):
         return bulk.started
 
     def close(self) -> None:
-        """Discard all queued data and wake all waiters after the link has closed."""
+        """Discard all queued data and wake all waiters after the connection has closed."""
         self.unsent = self._unsent()
         self._closed = True
         self.congested = False
@@ -202,7 +203,7 @@ class FrameWriter(WriteBatcher):
         self._release()
 
     def _unsent(self) -> frozenset[int]:
-        """Return the streams whose REQUEST is queued and has not been partly written."""
+        """Return the IDs of the streams whose REQUEST frame is still queued and entirely unwritten."""
         streams = {bulk.header[3] for bulk in self._bulk if bulk.header[0] == REQUEST and not bulk.started}
         more = 0  # bytes remaining in the current frame
         for part in [part for part in self.queue if part]:
@@ -220,7 +221,7 @@ class FrameWriter(WriteBatcher):
         return sum(map(len, self.queue))
 
     def is_empty(self) -> bool:
-        """Return whether all queued data has been passed to the link."""
+        """Return whether all queued data has been passed to the transport."""
         return not self.queue and not self._bulk
 
     def _queue_large(self, header: _Header, body: Encoded) -> None:
@@ -246,7 +247,7 @@ class FrameWriter(WriteBatcher):
         self._pump()
 
     def _pump(self) -> None:
-        """Write a few chunks while the link accepts them, alternating between messages."""
+        """Write a few chunks while the transport accepts them, alternating between messages."""
         if not self._bulk:
             return
         self.flush()
@@ -260,9 +261,9 @@ class FrameWriter(WriteBatcher):
         self._schedule_pump()
 
     def _write_chunks(self, count: int) -> None:
-        """Write up to `count` chunks at once. They come from one message if possible, so that it finishes early.
+        """Write up to `count` chunks at once, taking them from one message if possible so that it completes sooner.
 
-        The burst size doubles while the link accepts all chunks, and drops to one when it does not.
+        The number of chunks per write doubles while the transport accepts them all. Otherwise it is reset to one.
         """
         parts: list[Buffer] = []
         finished: list[_Bulk] = []

@@ -21,9 +21,9 @@ class Resources:
     Attributes:
         budget: the memory budget for large messages.
         poller: briefly polls for frames before the loop sleeps.
-        pacer: on a client, decides when the calls on a single connection are written.
+        pacer: decides whether a client writes requests early or in batches.
         scratch: the read buffer. One is enough, because each read is processed immediately.
-        links: the number of open links.
+        links: the number of open connections.
     """
 
     budget: Budget

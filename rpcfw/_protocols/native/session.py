@@ -50,18 +50,19 @@ def _name_of(link: Link) -> str:
 
 
 class Session(Receiver, asyncio.BufferedProtocol):
-    """One end of a connection. It is created before its link, which the event loop passes to `connection_made`.
+    """One end of a connection. The session is created first, and receives its transport in `connection_made`.
 
     Args:
         resources: shared with the other sessions of the same client or server.
         settings: the size limits of this side.
         max_hello_bytes: the maximum size of the peer's HELLO.
-        on_open: called once when the link is established.
+        on_open: called once when the connection is established.
         on_lost: called once when the session ends, with a readable reason and the exception, if there was one.
-        on_congestion: called when the link's write buffer is full.
+        on_congestion: called when the transport's write buffer is full.
 
     Attributes:
-        context: the context variables at the time the connection was opened. Only copies of it are entered.
+        context: the context variables at the time the connection was opened. Code always runs in a copy of this
+            context.
     """
 
     # Attributes are read for every call, and slots are faster than a dict with this many entries.
@@ -129,7 +130,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.closed = False
 
     def handle(self, handlers: Sequence[OnFrame]) -> None:
-        """Set the handlers of frames, by type number. PING and PONG are handled here."""
+        """Set the handler for each frame type. The session handles PING and PONG frames itself."""
         own: dict[int, OnFrame] = {PING: self._ping, PONG: self._pong}
         known = [own.get(kind, handler) for kind, handler in enumerate(handlers)]
         self._handlers = known + [_unknown] * (256 - len(known))
@@ -140,16 +141,16 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self._handlers[kind] = handler
 
     def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:
-        """Ping the peer after `interval_s` seconds of silence, and close if it does not answer within `timeout_s`."""
+        """Ping the peer after `interval_s` seconds of silence, and disconnect after `timeout_s` with no answer."""
         self._liveness = Liveness(interval_s or math.inf, timeout_s, self._loop.time())
         self._schedule_keepalive()
 
     def wait_for_reader(self) -> None:
         """Enable backpressure: stop reading from a peer that does not read its replies.
 
-        Only servers may use this, or both sides could wait for each other. Without it, queued replies could exhaust
-        memory. Large replies are not counted, because the budget limits them. If the client never reads again,
-        keepalive closes the connection.
+        Only servers may enable this, because the two sides could otherwise deadlock. Without backpressure, queued
+        replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client never
+        reads again, keepalive closes the connection.
         """
         self._waits_for_reader = True
 
@@ -168,7 +169,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self.writer.send(PING, 0, 0, 0, self._pings)
 
     async def ping(self) -> float:
-        """Return the round-trip time in seconds. Raises ConnectionError if the link is closed."""
+        """Ping the peer and return the round-trip time in seconds. Raises ConnectionError if disconnected."""
         if self.closed:
             raise ConnectionError(self._reason or "the connection is closed")
         self._pings = number = (self._pings + 1) & 0xFFFF_FFFF
@@ -181,7 +182,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self._waiting_pongs.pop(number, None)
 
     def fail(self, code: Code, reason: str) -> None:
-        """Send a GOAWAY that describes the peer's violation, and close the connection."""
+        """Send a GOAWAY frame that describes the peer's protocol violation, and close the connection."""
         if not self.closed:
             self._reason = self._reason or reason
             self.go_away(code, reason)
@@ -194,21 +195,21 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.writer.send(GOAWAY, 0, 0, 0, int(code), reason.encode()[:1000])
 
     def close(self, reason: str) -> None:
-        """Flush the queued frames and close the link."""
+        """Flush the queued frames and close the connection."""
         if not self.closed:
             self._reason = self._reason or reason
             self._close_link()
             self._lost(None)
 
     def abort(self, reason: str) -> None:
-        """Close the link immediately, discarding unwritten data."""
+        """Close the connection immediately, discarding unwritten data."""
         if not self.closed:
             self._reason = self._reason or reason
             self.link.abort()
             self._lost(None)
 
     async def wait_closed(self) -> None:
-        """Wait until the link has closed and its buffered data has been sent or discarded."""
+        """Wait until the connection has closed and its buffered data has been sent or discarded."""
         if not self._gone:
             if self._until_gone is None:
                 self._until_gone = asyncio.Event()
@@ -228,7 +229,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def head(self) -> bytes:
-        """The prefix of the body of the PARTED frame that is currently being handled."""
+        """The first part of the current frame's body, if the body was received in two parts (the PARTED flag)."""
         return self._reader.head
 
     # asyncio protocol methods
@@ -328,7 +329,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._schedule_keepalive()
 
     def _close_link(self) -> None:
-        """Flush and close the link. If the peer does not read, abort it after `_LINGER_S` seconds."""
+        """Flush and close the transport. If the peer does not read, abort the transport after `_LINGER_S` seconds."""
         self.writer.congested = False
         self.writer.flush()
         self._lingering = self._loop.call_later(_LINGER_S, self.link.abort)

@@ -38,10 +38,11 @@ _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 
 
 class ItemSender:
-    """Sends the items of an async iterator in batches, as far as the credit allows.
+    """Sends the items of an async iterator in batches, subject to flow control.
 
     Items are encoded when they are yielded, so the producer may reuse its objects. A batch is sent when it is full,
-    when the producer awaits something, or when the previous one is `_BATCH_S` old. The first item is sent immediately.
+    when the producer awaits something, or `_BATCH_S` seconds after the previous batch. The first item is sent
+    immediately.
 
     Attributes:
         traffic: records the sent items if there are observers.
@@ -130,7 +131,7 @@ class ItemSender:
             raise RpcError(Code.RESOURCE_EXHAUSTED, message)
 
     async def _send_batch(self) -> None:
-        """Send the current batch. A large message on this stream must finish before the next one starts."""
+        """Send the current batch. A stream can only send one large message at a time."""
         writer, stream = self._writer, self._stream
         if writer.is_sending(stream):
             await writer.sent(stream)
@@ -283,7 +284,7 @@ class ItemReceiver:
         return Items(_Received(self))
 
     async def next_batch(self) -> Batch | None:
-        """Return the next batch, or None at the end of the stream. `raise_end` then reports how it ended.
+        """Return the next batch, or None at the end of the stream. After None, call `raise_end` to get the outcome.
 
         A batch counts as consumed when the next one is requested. Cancelling this call loses no items.
         """
@@ -303,7 +304,7 @@ class ItemReceiver:
         return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
 
     def raise_end(self) -> NoReturn:
-        """Raise the error that the stream ended with, once, or StopAsyncIteration."""
+        """Raise the stream's error if it has one that was not raised yet. Otherwise raise StopAsyncIteration."""
         # Clear the error to avoid a cycle, because its traceback will reference this receiver.
         error, self._error = self._error, None
         try:

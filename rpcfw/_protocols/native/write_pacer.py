@@ -2,8 +2,8 @@
 
 If client and server each have a core, early writes are faster, because the server handles the first calls while the
 client prepares the rest. If they share a core, each early write only causes a context switch. A process cannot detect
-which case applies, and it may change, so this module times both strategies and keeps the faster one for a while. It
-performs no I/O.
+which case applies, and the situation may change, so this module times both strategies and keeps the faster one for a
+while. It performs no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 4096, 262_144
 
 
 class WritePacer:
-    """Selects the faster write strategy from the reply times on all socket connections of a client.
+    """Selects the faster write strategy for a client by timing the replies on all of its socket connections.
 
     Args:
         clock: returns the time in seconds.

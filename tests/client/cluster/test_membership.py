@@ -24,7 +24,9 @@ def serve() -> rpcfw.Server:
 async def test_a_server_that_is_not_serving_yet_is_refused_and_can_be_registered_then() -> None:
     registry, server = MemoryRegistry(MemoryStore()), serve()
     membership = rpcfw.register(server, registry)
-    with pytest.raises(ValueError, match="Server of Shop at nowhere yet> is not serving yet: enter it first"):
+    with pytest.raises(
+        ValueError, match="Server of Shop at nowhere yet> is not serving yet: start the server first"
+    ):
         await membership.__aenter__()
     assert not membership.registered.is_set()
     async with server, rpcfw.register(server, registry) as member:
@@ -41,15 +43,15 @@ async def test_it_is_refused_too_where_something_is_advertised() -> None:
 
 @pytest.mark.parametrize("given", [Shop(), Shop, "tcp://127.0.0.1:7000", None])
 def test_what_is_no_server_is_refused_with_the_mend(given: Any) -> None:
-    with pytest.raises(TypeError, match=r"is not a server: serve it first, as in async with rpcfw\.serve"):
+    with pytest.raises(TypeError, match=r"is not a server: create a server with `rpcfw\.serve` first"):
         rpcfw.register(given, "static://10.0.0.1:1")
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"labels": ["zone=a"]}, r"labels=\['zone=a'\] must be a mapping of text to text"),
-        ({"labels": {"zone": 1}}, r"labels=\{'zone': 1\} must be a mapping of text to text"),
+        ({"labels": ["zone=a"]}, r"labels=\['zone=a'\] must be a mapping of strings to strings"),
+        ({"labels": {"zone": 1}}, r"labels=\{'zone': 1\} must be a mapping of strings to strings"),
         ({"weight": "5"}, "weight='5' must be a whole number"),
         ({"weight": True}, "weight=True must be a whole number"),
     ],

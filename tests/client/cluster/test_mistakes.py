@@ -73,7 +73,10 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
     (lambda: connect(transports=["tcp"]), "transports=['tcp'] is not a dict"),
     (lambda: server(limits={"max_running": 5}), "write Limits(max_running=5)"),
     (lambda: server(grace_s="5"), "grace_s='5' is a string: write 5"),
-    (lambda: rpcfw.Server(listen=URL), f"listen='{URL}' is one endpoint: write listen=['{URL}']"),
+    (
+        lambda: rpcfw.Server(listen=URL),
+        f"listen='{URL}' must be a list of endpoints: write `listen=['{URL}']`",
+    ),
     # how nodes are watched and chosen
     (lambda: options(routers=PreferZone("eu")), "is not a list: write routers=[PreferZone(...)]"),
     (

@@ -11,21 +11,23 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 class Unsent(RpcError):
-    """An attempt was not sent because its connection was closing or its server was unresponsive. It is resent once.
+    """Raised when a call was not sent because its connection was closing or its server was unresponsive.
+
+    The client resends the call once.
 
     Attributes:
-        has_waited: whether the attempt was queued on the connection. Such attempts do not count towards that limit.
+        has_waited: whether the call was queued on the connection. If so, resending it does not use up its one resend.
     """
 
     has_waited = False
 
 
 class Abandoned(RpcError):
-    """An attempt was withdrawn from an unresponsive server. The cluster sends it to another node."""
+    """Raised when a call is withdrawn from an unresponsive server. The cluster resends the call to another node."""
 
 
 class Repeater(Protocol):
-    """Resends calls that were not handled by the connection they were first assigned to."""
+    """An object that can resend a call if the call's original connection did not handle it."""
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
         """Resend a call that failed with `error`."""
@@ -35,7 +37,7 @@ class Repeater(Protocol):
 def next_attempt(
     call: Call, recover: Recover | None, above: Repeater | None, began: float, error: BaseException
 ) -> Awaitable[Any] | None:
-    """Return the awaitable that decides the outcome of a failed attempt, or None if the error is final."""
+    """Return an awaitable that resends or recovers a failed call, or None if the error is final."""
     if not isinstance(error, RpcError):
         return None
     error.names_nodes = error.origin is not Origin.REMOTE
@@ -54,12 +56,12 @@ _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
 
 
 def has_key(metadata: bytes) -> bool:
-    """Return whether packed metadata has an idempotency key or the cache ID from an earlier attempt."""
+    """Return whether encoded metadata contains an idempotency key, or the cache ID from an earlier attempt."""
     return _KEY_ON_THE_WIRE in metadata or _MEMORY_ON_THE_WIRE in metadata
 
 
 def check_server(call: Call, peer: str, memory: str) -> None:
-    """Reject a call with an idempotency key if this server cannot prevent it from running twice.
+    """Reject a call that has an idempotency key if the server cannot prevent the call from running twice.
 
     Args:
         call: a call with an idempotency key in its metadata.
@@ -67,7 +69,7 @@ def check_server(call: Call, peer: str, memory: str) -> None:
         memory: the ID of the server's idempotency cache, or an empty string if it has none.
 
     Raises:
-        RpcError: ABORTED if an earlier attempt went to another server, or to this one before a restart.
+        RpcError: ABORTED if an earlier attempt went to another server, or if the server has restarted since.
             FAILED_PRECONDITION if the caller supplied a string key and the server has no idempotency cache.
     """
     metadata = call.metadata
@@ -85,7 +87,7 @@ def check_server(call: Call, peer: str, memory: str) -> None:
         raise RpcError(
             Code.FAILED_PRECONDITION,
             f"{call.method.path}: {peer} has no idempotency cache, so the key {key!r} cannot stop this call "
-            "from running twice; give the server middleware=[IdempotencyCache()]",
+            "from running twice; pass `middleware=[IdempotencyCache()]` to the server",
             origin=Origin.CONNECTION,
             executed=False,
         )

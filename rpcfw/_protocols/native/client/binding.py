@@ -44,7 +44,7 @@ _SCHEMA_RETRY_S: Final = 0.2
 
 
 class Binder:
-    """Binds methods to their numbers on the server of one connection.
+    """Maps the client's methods to the method numbers that the server assigned on one connection.
 
     Args:
         peer: the server's address, for error messages.
@@ -65,7 +65,7 @@ class Binder:
             spec: the client's definition of the method.
             hello: the server's handshake.
             describe: requests a schema with the current call's metadata, because the server may require authentication.
-                Unless it fails, it is called at most once for each service that differs.
+                After a successful request, this function is not called again for the same service.
             deadline: the loop time until which to wait for another call's schema request.
 
         Raises:
@@ -101,7 +101,7 @@ class Binder:
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False)
         refused = (*agreement.refused_by_server, *agreement.refused_by_client)
         if not refused:
-            logger.info("%s differs from the one at %s, compatibly", spec.path, self._peer)
+            logger.info("%s differs from the definition at %s, but is compatible", spec.path, self._peer)
             return entry.id, codec_of(spec)
         differences = "; ".join(refusal.text for refusal in refused)
         logger.info(
@@ -113,7 +113,10 @@ class Binder:
         return entry.id, DriftedCodec(codec_of(spec), agreement)
 
     def is_settled(self, spec: MethodSpec) -> bool:
-        """Return whether the result of `bind` also applies to calls with other credentials."""
+        """Return whether the result of `bind` can be reused for calls with other credentials.
+
+        Returns False if the server rejected the request for the service's schema.
+        """
         return spec.service not in self._refused_at
 
     def _entry(self, spec: MethodSpec, hello: Hello) -> MethodEntry:
@@ -177,7 +180,7 @@ class _Described:
         self._comparisons: dict[int, tuple[Mapping[str, Any], Comparison]] = {}
 
     def agreement(self, spec: MethodSpec) -> Agreement:
-        """Compare both definitions of a method. May raise any exception if the schema is malformed."""
+        """Compare the client's and the server's definition of a method. A malformed schema may raise any exception."""
         ours, definitions = described_method(spec)
         found = self._comparisons.get(id(definitions))
         if found is None:  # store the definitions too, so that their id cannot be reused

@@ -41,7 +41,9 @@ class CallQueue:
         return 0 if self._waiting else max(0, self._left())
 
     async def turn(self, call: Call) -> bool:
-        """Wait for a free slot, which the caller must use immediately. Returns False if the call should go elsewhere.
+        """Wait for a free slot, which the caller must use immediately.
+
+        Returns False if the call should be sent on another connection instead.
 
         Raises:
             RpcError: RESOURCE_EXHAUSTED if the queue is full, or DEADLINE_EXCEEDED if the deadline passes first.
@@ -63,13 +65,13 @@ class CallQueue:
                 self._loop.call_soon(self.admit)  # this call may still fail before it starts
 
     def admit(self) -> None:
-        """Admit queued calls while there are free slots."""
+        """Let queued calls start while there are free slots."""
         while self._waiting and self._left() > 0:
             place, _ = self._waiting.popitem(last=False)
             self._call(place, may_begin=True)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
-        """Remove the calls that match `which`, so that they can be sent elsewhere."""
+        """Remove the queued calls that match the predicate `which`, so that they can be sent on another connection."""
         for place in [place for place, call in self._waiting.items() if which(call)]:
             del self._waiting[place]
             self._call(place, may_begin=False)

@@ -36,8 +36,8 @@ class Channel(Pool, RetryableHandler):
 
     Attributes:
         last_end: why the most recently retired connection stopped accepting calls.
-        is_lost: whether that connection was lost, as opposed to being drained.
-        sole: the only connection if the pool size is 1, while it accepts calls.
+        is_lost: whether the most recently retired connection was lost rather than drained.
+        sole: the open connection if the pool size is 1 and that connection accepts calls, or None otherwise.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Channel(Pool, RetryableHandler):
     # Calls
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make a call on one of the connections. If the call fails, `recover` decides the outcome."""
+        """Make a call on one of the connections. If the call fails, `recover` is called to handle the error."""
         connection = self.sole
         if connection is None:
             if len(self._ready) < self._pool_size:
@@ -102,7 +102,7 @@ class Channel(Pool, RetryableHandler):
     handler = attempt
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Resend a call on another connection, because the first one closed before it was sent."""
+        """Resend a call on another connection, because the original connection closed before the call was sent."""
         return self._call_when_connected(call, recover, error.message)
 
     async def _call_when_connected(self, call: Call, recover: Recover | None, unsent: str = "") -> Any:
@@ -169,16 +169,17 @@ class Channel(Pool, RetryableHandler):
         return self._next() if self._ready else await self._connector.connect()
 
     def _next(self) -> ClientConnection:
-        """Return the next connection in round-robin order, or the least busy one if that connection is full."""
+        """Return the next connection in round-robin order. If it is full, return the least busy connection."""
         ready = self._ready
         self._turn += 1
         connection = ready[self._turn % len(ready)]
         return min(ready, key=lambda other: other.pending) if connection.is_full else connection
 
     async def _spread(self, call: Call, first: ClientConnection) -> ClientConnection:
-        """Start filling the pool, and return the connection to use in the meantime.
+        """Start opening the remaining connections of the pool, and return the least busy open connection.
 
-        If `first` is busy, wait for the others for about as long as the last connection took to open.
+        If the connection `first` is busy, this waits briefly for the new connections. The timeout is about the time
+        that the last connection took to open.
         """
         loop = asyncio.get_running_loop()
         if self._filling is None and loop.time() >= self.retry_at and not self._closed:
@@ -189,7 +190,7 @@ class Channel(Pool, RetryableHandler):
         return min(self._ready, key=lambda connection: connection.pending, default=first)
 
     async def _fill(self) -> None:
-        """Open the rest of the pool."""
+        """Open connections until the pool is full."""
         try:
             missing = self._pool_size - len(self._ready)
             await asyncio.gather(*(self._connector.open() for _ in range(missing)), return_exceptions=True)
@@ -248,7 +249,7 @@ class Channel(Pool, RetryableHandler):
     # Shutdown
 
     def let_go(self) -> None:
-        """Close each connection soon after its last call. Used when the client is garbage collected."""
+        """Close each connection soon after its last call ends. Used when the client is garbage collected."""
         self._shared.options = dataclasses.replace(self._shared.options, idle_s=_LEFT_S)
         if self._reaper is not None:
             self._reaper.cancel()

@@ -28,12 +28,12 @@ class ClientConnection(ClientRequests):
         on_closed: Callable[[], None],
         max_waiting: int = 0,
     ) -> None:
-        """Create the connection without a link.
+        """Initialize the connection's state. The transport connects later.
 
         Args:
             peer: the endpoint's address, for error messages.
             resources: shared with the client's other connections.
-            settings: the size limits of this side.
+            settings: the client's size limits.
             on_closed: called when the connection stops accepting calls.
             max_waiting: the maximum number of calls to queue when the server's concurrency limit is reached.
         """
@@ -59,7 +59,7 @@ class ClientConnection(ClientRequests):
         )
 
     async def opened(self, timeout_s: float) -> None:
-        """Wait for the handshake. On failure or timeout, close the link and raise RpcError UNAVAILABLE."""
+        """Wait for the handshake. On failure or timeout, close the connection and raise RpcError UNAVAILABLE."""
         for is_last in (False, True):
             timeout = asyncio.timeout(timeout_s)
             try:
@@ -81,7 +81,7 @@ class ClientConnection(ClientRequests):
         return self._opened.done() and not self.draining and not self.session.closed
 
     def drain(self) -> None:
-        """Stop accepting calls, and close the link after the last call has finished."""
+        """Stop accepting calls, and close the connection after the last call has finished."""
         self.draining, self._look_at = True, 0
         self._queue.dismiss()
         if not self._pending:

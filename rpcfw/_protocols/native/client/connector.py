@@ -96,7 +96,10 @@ class Connector:
             raise
 
     async def open(self, *, again: bool = True) -> ClientConnection:
-        """Make one connection attempt. With `again`, retry once if it timed out because this process was paused."""
+        """Make one connection attempt.
+
+        If `again` is true and the attempt timed out because this process was paused, retry once.
+        """
         options = self._shared.options
         began = asyncio.get_running_loop().time()
         connection = ClientConnection(
@@ -132,7 +135,7 @@ class Connector:
         return connection
 
     async def stop(self) -> None:
-        """Cancel the attempt in progress."""
+        """Cancel the connection attempt in progress."""
         self._stopped = True
         if self._attempt is not None:
             self._attempt.cancel()

@@ -1,4 +1,4 @@
-"""A codec for methods that differ between client and server. Its errors explain the relevant difference."""
+"""A codec for methods that the client and server define differently. Its errors describe the differences."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class DriftedCodec(MethodCodec):
             self.items_out = _DriftedPlan.of(codec.items_out, agreement.refused_by_client)
 
     def explained(self, error: Exception) -> Exception:
-        """Add the relevant differences to a server's error if it rejects an argument or item."""
+        """Add the differences between the client's and server's definitions to an error about an argument or item."""
         if isinstance(error, RpcError) and error.code is Code.INVALID_ARGUMENT:
             is_of_reading = not error.executed or error.message.startswith(
                 f"{self.path}: an item does not fit"
@@ -49,12 +49,12 @@ class _DriftedPlan(Plan):
         return cls(plan.type, plan.encode, plan.decode, plan.decode_small, plan.read, refused)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
-        """Return the decoding error with the relevant differences appended."""
+        """Return a decoding error that also lists the relevant schema differences between client and server."""
         problem = str(Plan.decoding_error(self, error, data))
         return MessageError(problem + _differences(self.refused, problem))
 
 
 def _differences(refused: Sequence[Refusal], problem: str) -> str:
-    """Describe the differences that may explain a problem, preferring those that mention its value."""
+    """Describe the schema differences that may explain an error, preferring those that mention the rejected value."""
     fitting = [refusal for refusal in refused if refusal.value and refusal.value in problem] or refused
     return f" ({'; '.join(refusal.text for refusal in fitting)})" if fitting else ""

@@ -27,7 +27,7 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """Return a loop's clock. For asyncio's loops this is `time.monotonic`, which skips a Python wrapper."""
+    """Return the function that reads a loop's time. For asyncio loops this is `time.monotonic`, which is faster."""
     return time.monotonic if type(loop).time is asyncio.BaseEventLoop.time else loop.time
 
 
@@ -45,7 +45,7 @@ class PendingCalls(Caller):
     """
 
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
-        """Start with no calls.
+        """Initialize an empty set of pending calls.
 
         Args:
             peer: the endpoint's address, for error messages.
@@ -119,7 +119,7 @@ class PendingCalls(Caller):
     def _reply_and_admit(
         self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
     ) -> None:
-        """Handle a reply and admit queued calls. This replaces `_reply` while the queue is not empty."""
+        """Handle a reply and start queued calls. This method is used instead of `_reply` while calls are queued."""
         self._reply(flags, method, stream, extra, body)
         self._queue.admit()
         if not self._queue:
@@ -136,7 +136,7 @@ class PendingCalls(Caller):
     # Calls that end without a reply
 
     def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
-        """End a call without a reply, and notify the server once. If the caller is still waiting, raise `error`."""
+        """End a call before its reply arrives, and notify the server once. A waiting caller gets `error`."""
         pending = self._pending.pop(stream, None)
         if pending is None:
             return
@@ -150,11 +150,11 @@ class PendingCalls(Caller):
             pending[0].set_exception(error)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
-        """Fail the matching queued calls with `Unsent`, so that they move away from an unresponsive server."""
+        """Fail the matching queued calls with `Unsent`, so that they are resent to another server."""
         self._queue.turn_away(which)
 
     def abandon(self, which: Callable[[Call], bool]) -> None:
-        """Withdraw the matching unary calls from an unresponsive server. They fail with `Abandoned`."""
+        """Fail the matching unary calls with `Abandoned`, because the server is unresponsive."""
         for stream, (_, codec, call) in list(self._pending.items()):
             if codec.is_unary and not codec.spec.oneway and which(call):
                 error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} does not answer")
@@ -204,7 +204,7 @@ class PendingCalls(Caller):
         self._on_closed()
 
     def _ended(self) -> None:
-        """Admit queued calls after a call ended without a reply."""
+        """Start queued calls after a call ended without a reply."""
         self._queue.admit()
         if not self._pending:
             self._rest()

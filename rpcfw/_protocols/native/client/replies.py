@@ -1,4 +1,4 @@
-"""Resolves calls from replies that carry an error, metadata, a multipart body or the end of a stream.
+"""Completes calls whose reply carries an error, metadata, a multipart body or the end of a stream.
 
 `pending_calls` decodes ordinary unary results.
 """
@@ -40,7 +40,9 @@ class ReplySource(Protocol):
 
 
 def settle(pending: Pending, flags: int, body: bytes | memoryview, connection: ReplySource) -> None:
-    """Resolve a call's future from a reply: a result, an error or the end of a stream, with optional metadata.
+    """Complete a call's future from a reply, which holds a result, an error or the end of a stream.
+
+    The reply may also carry metadata.
 
     If the metadata exceeds the connection's `max_metadata_bytes`, it is not decoded and the call fails.
     """

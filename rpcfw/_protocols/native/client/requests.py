@@ -58,7 +58,7 @@ class ClientRequests(PendingCalls):
     """Sends the requests of one connection. Calls can be made once `hello` is set."""
 
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
-        """See `PendingCalls`."""
+        """Initialize the connection's state. See `PendingCalls` for the arguments."""
         super().__init__(peer, session, on_closed, max_waiting)
         self._quiet_s = QUIET_S
         self._binder = Binder(peer)
@@ -72,15 +72,18 @@ class ClientRequests(PendingCalls):
         above: Repeater | None = None,
         counted: CountedCalls | None = None,
     ) -> Any:
-        """Make a call and return its result or an async iterator of items. Cancellation notifies the server at once.
+        """Make a call and return its result or an async iterator of items.
 
-        Retries and metrics are parameters, because a wrapping coroutine would cost more than the work it does.
+        If the call is cancelled, the server is notified immediately.
+
+        Retries and metrics are passed in as arguments, because wrapping this coroutine in another one would be too
+        slow.
 
         Args:
             call: the call to make.
-            recover: decides the outcome if the call fails with an RpcError.
+            recover: called to handle the error if the call fails with an RpcError.
             above: resends the call if it did not run.
-            counted: counts the call and its outcome.
+            counted: records the call and its outcome in the metrics.
         """
         clock = self.clock if counted is None else counted.clock
         stream, began = self.next_stream, clock()
@@ -149,7 +152,7 @@ class ClientRequests(PendingCalls):
             return future
 
     async def call_with_checks(self, call: Call) -> Any:
-        """Make a call that `begin` did not send because it is large, has streams, or needs a connection check."""
+        """Make a call on the slow path. Used if the call is large, has streams, or needs a connection check."""
         body, self._encoded = self._encoded, None
         now = self.clock()
         found = self._methods.get(call.method)
@@ -209,7 +212,7 @@ class ClientRequests(PendingCalls):
             del future  # break the reference cycle, as in `call`
 
     async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
-        """Wait until a large one-way call has been written. Until then it counts as pending and may still fail."""
+        """Wait until a large one-way request has been written. Until then, the call is pending and may still fail."""
         future = self._expect(call, codec, stream)
         self.session.writer.when_sent(stream, lambda: _resolve(future))
         try:
@@ -221,7 +224,7 @@ class ClientRequests(PendingCalls):
         self._ended()
 
     async def _until_ready(self, call: Call) -> None:
-        """Wait until the link is writable again, up to the call's deadline."""
+        """Wait until the connection is writable again, or until the call's deadline passes."""
         try:
             async with asyncio.timeout_at(None if call.deadline == math.inf else call.deadline):
                 await self.session.writer.ready()
@@ -232,7 +235,7 @@ class ClientRequests(PendingCalls):
             ) from None
 
     async def _wait_for_capacity(self, call: Call) -> None:
-        """Wait until the link is writable and the server has a free slot.
+        """Wait until the connection is writable and the server can accept another call.
 
         The caller must send the request without awaiting anything else.
         """
@@ -243,7 +246,7 @@ class ClientRequests(PendingCalls):
             self.session.replace_handler(REPLY, self._reply_and_admit)
             has_waited = True
             if not await queue.turn(call):
-                raise self._unsent(f"{self.peer} does not answer", has_waited=True)
+                raise self._unsent(f"{self.peer} is not responding", has_waited=True)
         if self.draining:
             raise self._closing(has_waited=has_waited)
         if self.next_stream >= MAX_STREAM_ID:
@@ -256,7 +259,7 @@ class ClientRequests(PendingCalls):
         self._look_at = 0
 
     async def _bind(self, call: Call) -> Bound:
-        """Return the number and codec of a method on its first call over this connection."""
+        """Return the number and codec of a method. Called the first time the method is used on this connection."""
         assert self.hello is not None
 
         async def describe(service: str) -> Any:
@@ -282,7 +285,7 @@ class ClientRequests(PendingCalls):
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
                 f"{codec.path}: a message of {size:,} bytes is over the {limit:,} that {self.peer} accepts; "
-                "send a stream, or raise max_message_bytes there",
+                "send a stream, or increase `max_message_bytes` on the server",
                 executed=False,
             )
 

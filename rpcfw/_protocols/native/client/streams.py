@@ -1,4 +1,6 @@
-"""The streams of a client's calls. They open and close with their call, and a task sends the outgoing items.
+"""Manages the streams of a client's calls. Each stream opens and closes with its call.
+
+A separate task sends the outgoing items.
 
 `native.streams` implements batching and flow control. `pending_calls` tracks the calls themselves.
 """
@@ -100,7 +102,7 @@ class ClientStreams:
             await _end(pump)
 
     def stop(self, stream: int) -> None:
-        """Stop sending a call's items, because its RESET is about to be sent."""
+        """Stop sending a call's items, because the call is about to be cancelled with a RESET frame."""
         sender = self._senders.get(stream)
         if sender is not None:
             sender.stop()
@@ -157,7 +159,7 @@ class ClientStreams:
     # Outgoing streams
 
     async def _send_items(self, stream: int, sender: ItemSender, source: AsyncIterator[Any]) -> None:
-        """Send the call's stream. An exception from `source` is raised to the caller."""
+        """Send the items of a call's stream argument. An exception from `source` is raised to the caller."""
         try:
             await sender.send_all(source)
         except Exception as error:
@@ -226,7 +228,7 @@ def _source(call: Call, codec: MethodCodec) -> AsyncIterator[Any]:
 
 
 def _stop(pump: _Pump | None) -> None:
-    """Cancel the task only once. A second cancellation would interrupt the cleanup of the caller's stream."""
+    """Cancel the sending task at most once. A second cancellation would interrupt the stream's cleanup."""
     if pump is not None and not pump.cancelling():
         pump.cancel()
 

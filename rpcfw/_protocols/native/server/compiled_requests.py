@@ -24,9 +24,10 @@ from rpcfw._protocols.native.wire.frames import TICKS_PER_S
 
 
 def compiled_requests(connection: ServerRequests) -> Any:
-    """Return the compiled handler of a connection's REQUEST frames, or None if the fast path does not apply.
+    """Return the compiled handler for a connection's REQUEST frames, or None if the fast path cannot be used.
 
-    It does not apply on a simulated loop, which starts handlers itself, or if an observer has to see every `Call`.
+    The fast path cannot be used on a simulated loop, which starts handlers itself, or if an observer needs the `Call`
+    object of every call.
     """
     loop, observers = connection._loop, connection.dispatcher.observers
     if choice.compiled is None or hasattr(loop, "start_task") or may_nest():
@@ -58,7 +59,8 @@ class _SlowPath:
     """The callbacks of the compiled core for one connection.
 
     Attributes:
-        is_timed: an observer needs the duration of calls that it skips, so the core records when each begins.
+        is_timed: whether the core records the start time of every call. This is true if an observer needs the duration
+            even of calls that it otherwise skips.
     """
 
     __slots__ = ("_connection", "_observers", "is_timed")
@@ -83,7 +85,7 @@ class _SlowPath:
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
 
     def notify_observers(self, call: Call, size: int, context: Context) -> None:
-        """Notify observers of a call that they do not skip. This runs in the handler's context."""
+        """Notify the observers of a call that they have chosen to observe. This runs in the handler's context."""
         _exchange_of(call).context = context
         Observation.begin(self._observe(call, self._observers.clock(), size))
 
@@ -108,7 +110,7 @@ class _SlowPath:
         error: BaseException | None,
         begun: tuple[float, int],
     ) -> None:
-        """End a call that needs more than a small reply. This runs in the handler's task and context.
+        """Complete a call whose outcome is not a small result. This runs in the handler's task and context.
 
         `body` is the encoded result, or None if encoding failed. `begun` holds the start time, if `is_timed`, and the
         size of the arguments.
@@ -138,7 +140,7 @@ class _SlowPath:
                 connection.dispatcher.finish(exchange)
 
     def _observe(self, call: Call, began: float, size: int) -> CountedCall:
-        """Return the observation of a call that the core has already counted as begun."""
+        """Return the `Observation` for a call whose start the compiled core has already counted."""
         exchange, observers = _exchange_of(call), self._observers
         seen = exchange.observation
         if not isinstance(seen, CountedCall):

@@ -30,8 +30,8 @@ class ServerConnection(ServerRequests):
     Args:
         table: the served methods.
         dispatcher: runs the calls of all connections of the server.
-        on_open: called once when the link is established.
-        on_closed: called once when the link has closed and all of its handlers have ended.
+        on_open: called once when the connection is established.
+        on_closed: called once when the connection has closed and all of its handlers have ended.
     """
 
     def __init__(
@@ -77,13 +77,13 @@ class ServerConnection(ServerRequests):
         self.session.fail(Code.RESOURCE_EXHAUSTED, reason)
 
     def cut_off(self, reason: str) -> None:
-        """Close the link and cancel its running handlers."""
+        """Close the connection and cancel its running handlers."""
         self.session.close(reason)
         for exchange in list(self._exchanges.values()):
             self._cancel(exchange, insist=True)
 
     def send_away(self, reason: str) -> None:
-        """Ask the client to send new calls elsewhere. The client closes the link after its last call."""
+        """Ask the client to send new calls elsewhere. The client closes the connection after its last call."""
         if self.greeted and not self._sent_away:  # no frame may precede HELLO; see _hello
             self._sent_away = True
             self.session.go_away(Code.UNAVAILABLE, reason)

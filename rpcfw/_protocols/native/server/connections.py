@@ -33,7 +33,7 @@ class ServerConnections:
         resources: shared by all connections.
         table: the served methods.
         dispatcher: runs the calls.
-        report_load: returns the load figures for heartbeat responses.
+        report_load: returns the server's load, which is sent in heartbeat responses.
 
     Attributes:
         leaving: the connections that were asked to close, with the time of the request.
@@ -112,7 +112,7 @@ class ServerConnections:
             await listener.wait_closed()
 
     def accept(self) -> asyncio.BufferedProtocol:
-        """Create the asyncio protocol for a new link."""
+        """Create the asyncio protocol for a new connection."""
         limits = self._limits
         connection = ServerConnection(
             self._resources,
@@ -155,7 +155,10 @@ class ServerConnections:
             self._emptied.set()
 
     def sweep(self) -> None:
-        """Check all connections for timeouts: handshake, stalled message, GOAWAY, age and idleness. Repeats itself."""
+        """Check all connections for timeouts, and schedule the next check.
+
+        This covers the timeouts for the handshake, stalled messages, GOAWAY, connection age and idle connections.
+        """
         loop, limits = asyncio.get_running_loop(), self._limits
         now = loop.time()
         for connection, opened_at in list(self._open.items()):

@@ -71,7 +71,7 @@ class Connection(Protocol):
 
 
 class ServerExchange(ServerContext, eq=False):
-    """One call on a connection, from its request until its handler ends.
+    """The state of one call on a connection, from the arrival of its request until its handler ends.
 
     Attributes:
         stream: the stream ID.
@@ -143,7 +143,7 @@ class ServerExchange(ServerContext, eq=False):
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
                 f"{self.codec.path}: a result of {size:,} bytes is over the {limit:,} that the client "
-                "accepts; return a stream, or raise max_message_bytes there",
+                "accepts; return a stream, or increase `max_message_bytes` on the client",
             )
         if size >= HELD_BYTES or self.reply_metadata:
             session.budget.give(self.held)  # release the request's memory, since its handler has ended
@@ -180,7 +180,7 @@ class ServerExchange(ServerContext, eq=False):
         writer.send(REPLY, flags, 0, self.stream, 0, body)
 
     async def until_sent(self) -> None:
-        """Wait until a large reply has been sent or dropped. Its memory counts until then."""
+        """Wait until a large reply has been sent or dropped. The reply counts against the memory budget until then."""
         writer = self.connection.session.writer
         try:
             if writer.is_sending(self.stream):

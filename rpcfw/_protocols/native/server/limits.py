@@ -16,8 +16,8 @@ from rpcfw._protocols.native.busy_poller import DEFAULT_TURNS
 class Limits:
     """Resource limits and timeouts for a server.
 
-    Connections and calls that exceed a limit are rejected with an error that names it. All times are in seconds, and
-    None disables a timeout.
+    Connections and calls that exceed a limit are rejected with an error that names the limit. All times are in seconds,
+    and None disables a timeout.
 
     Example:
         ```python

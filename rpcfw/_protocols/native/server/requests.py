@@ -50,7 +50,7 @@ _FOREVER = math.inf
 
 
 class ServerRequests:
-    """The calls of one client's connection."""
+    """Handles the requests that arrive on one client's connection."""
 
     def __init__(
         self,
@@ -59,13 +59,13 @@ class ServerRequests:
         dispatcher: Dispatcher,
         on_closed: Callable[[], None],
     ) -> None:
-        """Start with no calls.
+        """Initialize the connection's state, with no calls in progress.
 
         Args:
             session: sends and receives the frames.
             table: the served methods.
             dispatcher: runs the calls of all connections of the server.
-            on_closed: called once when the link has closed and all of its handlers have ended.
+            on_closed: called once when the connection has closed and all of its handlers have ended.
         """
         self.session = session
         self._loop = asyncio.get_running_loop()
@@ -93,7 +93,7 @@ class ServerRequests:
         return self._rested_at if self._compiled is None else max(self._compiled.last, self._rested_at)
 
     def expect_late(self) -> None:
-        """Delay the next handlers by one loop iteration, because the connection has been silent.
+        """Delay the next handlers by one loop iteration, because no data has arrived for a while.
 
         The next data may have been delayed by the network, so a request may be followed directly by its RESET. With the
         delay, the handler of such a call never runs.
@@ -117,7 +117,7 @@ class ServerRequests:
         """Handle a REQUEST frame by starting or rejecting its call."""
         exchanges, dispatcher = self._exchanges, self.dispatcher
         if stream in exchanges:
-            raise ProtocolError(f"stream {stream} is in use; stream ids only go up")
+            raise ProtocolError(f"stream {stream} is in use; each new stream ID must be higher than the last")
         entry = self._entries[method] if method < len(self._entries) else None
         metadata, name, size = b"", "", len(body)
         is_parted = is_oneway = 0
@@ -204,7 +204,7 @@ class ServerRequests:
     def _refuse(
         self, flags: int, stream: int, error: RpcError, asked: ServedMethod | str, metadata: bytes
     ) -> None:
-        """Reject a request. `asked` is the requested method, or its name if it does not exist."""
+        """Reject a request. `asked` is the requested method, or the requested name if no such method exists."""
         if flags & ONEWAY:
             is_known = not isinstance(asked, str)
             path = asked if isinstance(asked, str) else asked.codec.path
@@ -224,7 +224,7 @@ class ServerRequests:
         exchange.silent = True
 
     def _orphan(self, exchange: ServerExchange) -> None:
-        """Mark a call whose connection is lost."""
+        """Mark a call as orphaned, because its connection was lost."""
         self._silence(exchange)
         exchange.orphaned = True
 
@@ -238,11 +238,11 @@ class ServerRequests:
         if len(self._exchanges) - min(silent, most) >= most or (flags & ONEWAY and silent >= most):
             message = f"{most:,} calls are open on this connection, which is its limit"
             raise RpcError(
-                Code.RESOURCE_EXHAUSTED, f"{message}; try again later or another server", executed=False
+                Code.RESOURCE_EXHAUSTED, f"{message}; try again later or use another server", executed=False
             )
 
     def _out_of_memory(self) -> RpcError:
-        message = "the system has no memory for a message of this size; try again later or another server"
+        message = "the system has no memory for a message of this size; try again later or use another server"
         logger.warning("refused a call of %s: %s", self.session.peer_name, message)
         return RpcError(Code.RESOURCE_EXHAUSTED, message, executed=False)
 
@@ -257,7 +257,7 @@ class ServerRequests:
             self._rest()
 
     def _rest(self) -> None:
-        """Mark the connection as idle, and finish closing it if the link is gone."""
+        """Mark the connection as idle. If it has already been disconnected, finish closing it."""
         self._rested_at = self._loop.time()
         if self.session.closed:
             self._end()
@@ -287,5 +287,5 @@ class ServerRequests:
 
 
 def _asked_name(method: int, metadata: bytes) -> str:
-    """Return the name of a method that is not in the table: from the metadata, or its unknown number."""
+    """Return a name for an unknown method: the name from the request metadata, or else the method number."""
     return str(unpack_metadata(metadata).get(METHOD_NAME, "")) if method == BY_NAME else f"number {method}"

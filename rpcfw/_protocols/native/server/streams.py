@@ -1,6 +1,7 @@
-"""The streams of a server's calls. They open with the request and receive the client's items and credit.
+"""Opens the streams of a server's calls, and passes the client's items and flow control credit to them.
 
-`native.streams` implements the stream ends. Each belongs to its call's `ServerExchange` and closes with it.
+`native.streams` implements the sender and receiver. Both belong to the call's `ServerExchange` and are closed when the
+call ends.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class ServerStreams:
         """Open a call's streams, and return its arguments including the client's stream.
 
         Args:
-            exchange: the call, which receives the sender and receiver.
+            exchange: the call's state, on which the sender and receiver are stored.
             stream: the stream ID.
             flags: the flags of the REQUEST frame.
             arguments: the arguments decoded from the REQUEST frame.

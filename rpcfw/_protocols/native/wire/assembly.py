@@ -19,7 +19,7 @@ class Assembly:
         body: the buffer, or None if there was no memory for it.
         filled: the number of bytes received so far.
         held: the number of bytes counted against the budget. A lazily allocated buffer only counts its filled part.
-        unallocated: whether the system ran out of memory, as opposed to the budget.
+        unallocated: whether the message was discarded because the system, rather than the budget, ran out of memory.
     """
 
     __slots__ = ("body", "filled", "held", "total", "unallocated")
@@ -37,7 +37,7 @@ class Assemblies:
 
     Args:
         max_message_bytes: the maximum size of a message.
-        most: the maximum number of messages in progress.
+        most: the maximum number of chunked messages in progress.
         budget: the memory budget for the messages.
         early: the part of the budget that may be allocated up front.
         of_arguments: whether the messages carry arguments rather than results.
@@ -82,7 +82,7 @@ class Assemblies:
                 f"stream {stream}: a message of {total:,} bytes is over the limit of {self._max_message_bytes:,}"
             )
         if len(self.by_stream) >= self._most:
-            raise ProtocolError(f"more than {self._most} chunked messages at a time")
+            raise ProtocolError(f"the peer sent more than {self._most} chunked messages at a time")
         taken = self._early.take(total, len(first))
         body = None
         try:
@@ -109,7 +109,7 @@ class Assemblies:
         if (length >= left) if kind == CHUNK else (length != left):
             name = FRAME_NAMES[kind] if kind < len(FRAME_NAMES) else str(kind)
             raise ProtocolError(
-                f"stream {stream}: a {name} of {length:,} bytes where {left:,} bytes of the message were left"
+                f"stream {stream}: received a {name} of {length:,} bytes where {left:,} bytes of the message were left"
             )
         body = assembly.body
         if body is None or not (body.taken or self._hold(assembly, length)):
@@ -129,7 +129,7 @@ class Assemblies:
             self._budget.give(assembly.held)
 
     def _hold(self, assembly: Assembly, size: int) -> bool:
-        """Reserve budget for part of a message. If there is not enough, the message is discarded."""
+        """Reserve memory from the budget for part of a message. If the budget is exhausted, discard the message."""
         if self._budget.take(size):
             assembly.held += size
             return True

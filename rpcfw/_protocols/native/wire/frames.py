@@ -85,7 +85,7 @@ def frame(kind: int, flags: int, method: int, stream: int, extra: int, body: byt
 
 
 def ticks_of(remaining_s: float) -> int:
-    """Convert a timeout to the header's units of 10 microseconds, rounding down so that no hop adds time."""
+    """Convert a timeout to the header's units of 10 microseconds, rounding down so that forwarding never extends it."""
     return 0 if remaining_s == math.inf else max(1, min(int(remaining_s * TICKS_PER_S), 0xFFFF_FFFF))
 
 
@@ -125,7 +125,7 @@ def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes |
 
 
 def pack_error(error: RpcError) -> bytes:
-    """Encode the body of an error REPLY. If the details cannot be serialized, omit them and note it in the message."""
+    """Encode the body of an error REPLY. Details that cannot be serialized are omitted, and the message says so."""
     try:
         return _pack_error(error)
     except (TypeError, ValueError, OverflowError, RecursionError) as problem:
@@ -152,7 +152,7 @@ def unpack_error(body: bytes | memoryview) -> RpcError:
         fields = msgpack.unpackb(body, max_array_len=10_000, max_map_len=10_000)
         code, message, details = Code(fields["code"]), fields["message"], fields.get("details")
         if not isinstance(message, str) or not isinstance(details, dict | None):
-            raise ValueError("its fields are of the wrong types")
+            raise ValueError("the fields of the error reply have the wrong types")
         error = RpcError(
             code, message, details, origin=Origin.REMOTE, executed=fields.get("executed") is True
         )

@@ -21,7 +21,10 @@ _MAX_MEMORY_CHARS = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MethodEntry:
-    """A method in the server's handshake. `places` is the fingerprint of the names of positionally encoded fields."""
+    """A method listed in the server's handshake.
+
+    `places` is a fingerprint of the names of the fields that are encoded by position.
+    """
 
     id: int
     fingerprint: str
@@ -109,5 +112,5 @@ def _service(entry: Any, places: Any) -> tuple[str, dict[str, MethodEntry]]:
 
 def _method_id(number: Any) -> int:
     if type(number) is not int or not 0 < number <= 0xFFFF:
-        raise ValueError(f"{number!r} is not the number of a method")
+        raise ValueError(f"{number!r} is not a valid method number")
     return number

@@ -43,8 +43,8 @@ class LargeBody:
             first: the bytes received so far. They are not copied into the buffer.
             taken: whether to allocate the memory up front, which is much faster.
             may_part: whether the body may be received in parts.
-            of_arguments: whether a top-level map holds arguments. In a result, a map may be a message whose parts must
-                be joined again. That is too slow for a lazily allocated body, which can have any size.
+            of_arguments: whether the body holds arguments rather than a result. If a result is a map, its parts may
+                have to be joined again. Joining is too slow for a lazily allocated body, which can have any size.
         """
         self.head = b""
         self.taken = size if taken else 0
@@ -70,7 +70,8 @@ class LargeBody:
 class _Store(io.BytesIO):
     """A `BytesIO` that is written through a view.
 
-    If both are dropped with their connection, the garbage collector may close it while the view still exists.
+    If the buffer and the view are dropped with their connection, the garbage collector may close the buffer while the
+    view still exists.
     """
 
     __slots__ = ()
@@ -110,8 +111,8 @@ def _unfilled() -> _Allocators | None:
 def _keep_memory() -> None:
     """Make the C library retain freed memory for reuse by large messages.
 
-    glibc derives its trim threshold from the largest block that was mapped and freed. Without this call, it shrinks the
-    heap whenever two megabytes are free at its end. The next message then causes a fault for every page, which is
+    glibc derives its trim threshold from the largest block that was mapped and freed. Without this call, glibc shrinks
+    the heap whenever two megabytes are free at its end. The next message then causes a fault for every page, which is
     slower than copying it. The block allocated here is never touched, so it uses no memory.
     """
     bytearray(_KEPT_BYTES)
@@ -125,7 +126,7 @@ def lazy_buffer(size: int) -> memoryview:
 
 
 class _Map(list[tuple[object, object]]):
-    """A map as a list of pairs. The type distinguishes it from an array, and duplicate keys are preserved."""
+    """A msgpack map decoded as a list of pairs. This type distinguishes maps from arrays and keeps duplicate keys."""
 
 
 def binary_start(first: bytes, size: int) -> int:

@@ -44,7 +44,7 @@ class Liveness:
         self.round_trip_s = math.nan
 
     def ping_no_more_than(self, every_s: float) -> None:
-        """Raise the ping interval to the peer's minimum of `every_s` seconds."""
+        """Increase the ping interval to at least `every_s` seconds, the minimum that the peer allows."""
         self.interval_s = max(self.interval_s, every_s * SLOWER)
 
     def heard(self, at: float) -> None:
@@ -55,7 +55,7 @@ class Liveness:
             self._pinged_at, self._excuses = math.inf, 0
 
     def look(self, now: float) -> Verdict:
-        """Return the action to take now. After PING, the caller sends a ping and the timeout starts.
+        """Return the keepalive action to take now. If the result is PING, the timeout starts and you must send a ping.
 
         If the check is very late, this process was paused and could not read a response, so the peer is pinged again.
         """

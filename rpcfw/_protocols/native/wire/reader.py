@@ -204,10 +204,10 @@ class FrameReader(Splitter):
         return 1
 
     def _greet(self, data: bytes) -> None:
-        """Check the peer's first bytes. TLS is checked first, because a TLS alert is shorter than a frame header."""
+        """Validate the peer's first bytes. TLS is detected first, because a TLS alert is shorter than a header."""
         if data[:2] in _TLS_RECORDS and len(data) > _TYPE_PLACE and data[_TYPE_PLACE] != HELLO:
             raise ProtocolError(
-                "the peer speaks TLS, and this side does not: the address of a TLS server starts with tls://"
+                "the peer speaks TLS, but this connection does not use TLS; use a tls:// address on both sides"
             )
         if len(data) < HEADER_BYTES:
             return
@@ -232,14 +232,17 @@ class FrameReader(Splitter):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
     def _is_parted(self, stream: int) -> bool:
-        """Return whether the current frame ends a body that is received in parts."""
+        """Return whether the current frame completes a body that is received as a prefix and a binary value."""
         if self._large is not None:
             return bool(self._large.head)
         assembly = self._assemblies.get(stream)
         return assembly is not None and assembly.body is not None and bool(assembly.body.head)
 
     def _reach_ahead(self, stream: int, size: int) -> None:
-        """Extend a chunk's read to include the next header, which saves a read. The next chunk overwrites it."""
+        """Read the next frame header together with the current chunk, which saves one read.
+
+        The next chunk overwrites the header in the message buffer.
+        """
         assembly = self._assemblies[stream]
         if assembly.body is None:
             return
@@ -249,7 +252,11 @@ class FrameReader(Splitter):
             self._body, self._direct_end, self._ahead = assembly.body.view[start:end], end - start, True
 
     def _received_direct(self, size: int, handlers: OnFrames) -> int:
-        """Process bytes read directly into a frame's buffer, or its tail and any following frames from the scratch."""
+        """Process bytes that were read for a large frame.
+
+        The bytes are normally read directly into the frame's buffer. The end of the frame and any frames after it may
+        be read into the shared read buffer instead.
+        """
         body, filled = self._body, self._body_filled
         assert body is not None
         after = b""
@@ -280,9 +287,9 @@ class FrameReader(Splitter):
         return 1
 
     def _end_large(self) -> LargeBody | None:
-        """Release the budget for the current large frame and return its body.
+        """Release the memory budget held by the current large frame, and return the frame's body.
 
-        Its handler accounts for what it keeps.
+        If the frame's handler keeps the body, the handler must count it against the budget.
         """
         large, self._large = self._large, None
         if large is not None and large.taken:

@@ -31,12 +31,13 @@ class SendWindow:
         self.credit += credit
         if credit == 0 or self.credit > MAX_CREDIT:
             raise ProtocolError(
-                f"a credit of {credit:,} brings the window to {self.credit:,}; at most {MAX_CREDIT:,} is allowed"
+                f"a credit of {credit:,} is invalid: it must be positive, "
+                f"and the resulting window of {self.credit:,} must not exceed {MAX_CREDIT:,}"
             )
 
 
 class ReceiveWindow:
-    """The receiver's side of one stream's credit: the peer's remaining credit, and the consumed bytes to grant back."""
+    """The receiver's side of a stream's flow control. Tracks the sender's remaining credit and the credit to return."""
 
     __slots__ = ("consumed", "credit", "size")
 

@@ -191,10 +191,10 @@ def test_a_greeting_without_services_is_as_good_as_one_with_none() -> None:
         (_hello(services=7), "cannot be read"),
         (_hello(services={"a": 1}), "cannot be read"),
         (_hello(services={"a": ["1", {"m": [1]}]}), "cannot be read"),
-        (_hello(services={"a": ["1", {"m": [0, "f"]}]}), "0 is not the number of a method"),
-        (_hello(services={"a": ["1", {"m": [65_536, "f"]}]}), "65536 is not the number of a method"),
-        (_hello(services={"a": ["1", {"m": [math.inf, "f"]}]}), "inf is not the number of a method"),
-        (_hello(services={"a": ["1", {"m": ["x", "f"]}]}), "'x' is not the number of a method"),
+        (_hello(services={"a": ["1", {"m": [0, "f"]}]}), "0 is not a valid method number"),
+        (_hello(services={"a": ["1", {"m": [65_536, "f"]}]}), "65536 is not a valid method number"),
+        (_hello(services={"a": ["1", {"m": [math.inf, "f"]}]}), "inf is not a valid method number"),
+        (_hello(services={"a": ["1", {"m": ["x", "f"]}]}), "'x' is not a valid method number"),
     ],
 )
 def test_a_greeting_that_cannot_be_read_is_refused_with_what_is_wrong(body: bytes, reason: str) -> None:
