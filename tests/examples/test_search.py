@@ -265,7 +265,7 @@ async def test_a_wrong_answer_is_a_failed_call(stub: SearchStub) -> None:
     for question in wrong:
         await traffic.ask(question)
     assert [traffic.by_method[name].failed for name in ("count", "find")] == [1, 1]
-    assert "count('animal') gave Count(files=2, occurrences=5)" in traffic.problems[0]
+    assert "count('animal') returned Count(files=2, occurrences=5)" in traffic.problems[0]
 
 
 async def test_a_count_is_right_after_any_number_of_the_uploaded_documents(stub: SearchStub) -> None:

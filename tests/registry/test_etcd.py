@@ -287,7 +287,7 @@ async def test_an_answer_that_is_too_long_is_not_read(
 
 async def test_an_etcd_that_is_away_is_reported_with_the_fix() -> None:
     registry = EtcdRegistry(["http://127.0.0.1:1"])
-    said = "etcd at http://127.0.0.1:1 cannot be reached: connection refused; check that etcd runs"
+    said = "etcd at http://127.0.0.1:1 cannot be reached: connection refused; check that etcd is running"
     with pytest.raises(RpcError, match=said):
         await registry.services()
     await registry.close()

@@ -102,7 +102,7 @@ async def test_a_write_of_the_future_waits_for_its_time_and_holds_up_no_other(tm
         node = Node("a", await ChangeStore.open(storage), lambda: now_s)
         assert not await node.take(changes())
         assert (node.data.value("motto"), node.data.value("colour")) == (None, "red")
-        assert "a stamp of b is 90 s ahead" in caplog.text
+        assert "a timestamp from b is 90 s ahead" in caplog.text
         now_s = 60.0
         assert await node.take(changes())
         assert node.data.has_same(other)
