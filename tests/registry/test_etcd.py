@@ -145,7 +145,7 @@ async def test_a_lease_that_was_revoked_is_made_again(
     [
         ("unix:///run/shop.sock", "not a network address"),
         ("tcp://0.0.0.0:7000", "an address to listen on, not to connect to"),
-        (f"tcp://127.0.0.1:7000?note={'x' * 5000}", "over 4,096"),
+        (f"tcp://127.0.0.1:7000?note={'x' * 5000}", "exceeds the limit of 4,096"),
     ],
 )
 async def test_what_no_client_could_use_is_not_registered(
