@@ -39,13 +39,16 @@ def check_lifespan(source: object) -> None:
 
 
 def failed_in(error: BaseException) -> str:
-    """Return the lifespan phase in which an error was raised, or an empty string if no lifespan raised it."""
+    """Return a note that says whether an error came from entering or exiting the server's lifespan.
+
+    Returns an empty string if the error was raised elsewhere.
+    """
     return next((note for note in getattr(error, "__notes__", ()) if note in _NOTES), "")
 
 
 @contextlib.asynccontextmanager
 async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> AsyncIterator[Any]:
-    """Enter a lifespan and yield its value. Exiting it may take at most `patience_s()` seconds.
+    """Enter the server's lifespan context manager and yield its value. Exiting is limited to `patience_s()` seconds.
 
     Raises:
         TimeoutError: exiting took too long and was cancelled.

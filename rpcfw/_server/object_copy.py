@@ -168,7 +168,10 @@ def _outlines(instance: object, pickled: Mapping[str, bytes | None]) -> dict[str
 
 
 def _outline(value: object, depth: int = 2) -> str:
-    """Describe an object by its type and the text and numbers in its attributes or closure."""
+    """Summarize an object that cannot be pickled, so that it can be compared with an object in another process.
+
+    The summary holds its type, and the strings and numbers in its attributes or closure.
+    """
     if isinstance(value, str | int | float):
         return repr(value)
     parts: list[object] = []

@@ -46,16 +46,16 @@ class Executors:
         self._copies: dict[int, ObjectCopy] = {}
 
     def add_object(self, served: object) -> int:
-        """Register an object whose methods run in other processes. Returns its key."""
+        """Register a service instance whose methods run in worker processes, and return the key that identifies it."""
         self._objects[id(served)] = served
         return id(served)
 
     def copy_objects(self) -> None:
-        """Capture the state of the registered objects, so that every process starts with the same state."""
+        """Take a snapshot of each registered service instance, so that all workers start with the same state."""
         self._copies = {key: ObjectCopy.of(served) for key, served in self._objects.items()}
 
     def copy_of(self, key: int) -> ObjectCopy:
-        """Return the captured state of a registered object."""
+        """Return the snapshot from which a worker process recreates a service instance."""
         if key not in self._copies:
             self.copy_objects()
         return self._copies[key]
@@ -246,7 +246,10 @@ async def _in_process(executors: Executors, where: _Where, data: bytes, path: st
 
 
 class _Where(NamedTuple):
-    """Identifies a method for a pool process. The copy of the object is only sent when the process requests it."""
+    """Tells a worker process which method to call on which service instance.
+
+    A snapshot of the instance is only included if the worker asks for it.
+    """
 
     key: int
     service: str

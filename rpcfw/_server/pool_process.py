@@ -56,7 +56,7 @@ class PoolContext(SpawnContext):
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:
-    """Do nothing."""
+    """A signal handler that ignores the signal."""
 
 
 def _end_with_parent() -> None:

@@ -29,7 +29,7 @@ _WILDCARDS = ("0.0.0.0", "::", "")
 
 @runtime_checkable
 class ListeningServer(Protocol):
-    """The interface that registration requires from a server."""
+    """The parts of a server that `rpcfw.register` needs to publish its services in a service registry."""
 
     @property
     def specs(self) -> Sequence[ServiceSpec]:
@@ -155,7 +155,7 @@ class ServiceRegistration:
             await self._leaving.wait()
 
     async def _enter(self, stack: contextlib.AsyncExitStack, registration: Registration) -> None:
-        """Register, and retry until it succeeds.
+        """Add the server's services to the service registry, retrying until that succeeds.
 
         A registry only retries until its own timeout and then raises an error. The server must keep trying with any
         registry implementation, so this method has its own retry loop.

@@ -23,7 +23,7 @@ from rpcfw.middleware import IdempotencyCache
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServedMethods:
-    """The methods of one server.
+    """Lookup tables that find a server's RPC methods by number, by name or by code object.
 
     Attributes:
         table: the methods by the numbers sent in the handshake.
@@ -73,7 +73,7 @@ def serve_methods(
 
 
 def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]:
-    """Return the (implementation, service) pairs to serve.
+    """Return an (implementation, service definition) pair for each service that the server should expose.
 
     An implementation's additional service is skipped if it is the primary service of another implementation.
     """

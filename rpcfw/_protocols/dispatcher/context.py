@@ -101,7 +101,7 @@ class ServerContext(msgspec.Struct, kw_only=True, eq=False):
         raise NotImplementedError
 
     def sent(self, size: int, items: int = 0) -> None:
-        """Report to observers that `size` bytes of the reply, containing `items` stream items, were sent."""
+        """Record for the server's observers that `size` bytes and `items` stream items of the reply were sent."""
         if self.observation is not None and items:
             self.observation.items(items, size, is_sent=True)
         elif self.observation is not None:

@@ -175,7 +175,10 @@ class Dispatcher(Counts):
         context.held += size
 
     def start(self) -> None:
-        """Create the deadline timer in the server's `contextvars` context. Called when the server starts listening."""
+        """Create the timer that enforces call deadlines. Called when the server starts listening.
+
+        The timer uses the server's context variables rather than those of a call.
+        """
         self._timers()
 
     @property
@@ -234,7 +237,7 @@ class Dispatcher(Counts):
         self.gate.send_error(Call(spec, (), context.deadline, metadata, None, context), error, reject)
 
     def overload(self) -> RpcError:
-        """Return the error for a call that exceeds the limit on running handlers."""
+        """Return the error that rejects a call because the server is already running `max_running` handlers."""
         what = f"{self.max_running:,} handlers are running, which is this server's limit"
         return _refusal(f"{what}; try again later or use another server")
 
@@ -246,7 +249,7 @@ class Dispatcher(Counts):
         )
 
     def observe(self, context: ServerContext, call: Call) -> None:
-        """Create the `Observation` that records a call, if the server has observers."""
+        """Start recording a call for the server's observers, such as metrics or access logs, if there are any."""
         observers = self.observers
         if observers:
             context.observation = Observation(
@@ -310,7 +313,7 @@ class Dispatcher(Counts):
         return not isinstance(error, Exception | asyncio.CancelledError | SystemExit | KeyboardInterrupt)
 
     def finish(self, context: ServerContext) -> None:
-        """Clean up after a handler has ended, or if it will never start."""
+        """Release a call's resources after its handler has ended, or if the handler will never start."""
         # The task's context references the call. Break the cycle, which only the garbage collector could free.
         context.task = None
         self.running -= 1

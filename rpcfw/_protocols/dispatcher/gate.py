@@ -24,7 +24,7 @@ _PATIENCE_S: Final = 10.0
 
 
 class Gate:
-    """Decides which callers may see why a request was rejected.
+    """Authenticates a caller before revealing why its request was rejected, since the reason may expose the API.
 
     Args:
         middleware: the server's middleware. The first one that has an `admit` method is used.
@@ -73,7 +73,7 @@ class Gate:
             task.cancel()
 
     async def _ask(self, call: Call, error: RpcError) -> RpcError:
-        """Authenticate the caller and return the error to send."""
+        """Run the authentication middleware for a rejected request, and return the error that the caller may see."""
         assert self._admit is not None
         try:
             async with asyncio.timeout(_PATIENCE_S):

@@ -80,7 +80,7 @@ class ServedMethod:
         return self.codec.with_stream(arguments, stream)
 
     def plain(self, result: Any) -> Any:
-        """Convert a result to built-in types.
+        """Convert a handler's return value to built-in types such as dict, list, str and int.
 
         Raises:
             RpcError: INTERNAL if the result does not match its declared type.
@@ -108,7 +108,7 @@ class ServedMethod:
 
 
 class _Items:
-    """Wraps a handler's stream and restores the current call while it is iterated.
+    """An async iterator that keeps `rpcfw.current_call()` available while a streaming handler yields items.
 
     This is needed because middleware may have run the handler in another task.
     """

@@ -87,7 +87,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
 
 
 def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) -> RpcError:
-    """Return the error for the caller, without the addresses of downstream servers.
+    """Return the error to send to the caller, hiding the addresses of other servers that the handler called.
 
     Args:
         path: the method that was called.
@@ -104,12 +104,15 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
-    """Return the error to send for a declared error with a field that cannot be serialized."""
+    """Return a fallback error for when a handler's declared exception has a field that cannot be serialized."""
     return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem}")
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
-    """Return the codec for an error's class or its nearest declared base class, or None if it is undeclared."""
+    """Return the codec for an exception that the method declares, or None if the exception is not declared.
+
+    A subclass of a declared exception uses the codec of its nearest declared base class.
+    """
     if codec.errors:
         for cls in type(error).__mro__:
             declared = codec.errors.get(cls.__name__)
@@ -119,7 +122,7 @@ def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
 
 
 def how_to_declare(error: BaseException) -> str:
-    """Return a hint for the log if `error` is a `ServiceError` that the method does not declare."""
+    """Return advice on declaring `error`, for the log, if it is a `ServiceError` that the method does not declare."""
     if not isinstance(error, ServiceError):
         return ""
     name = type(error).__name__
@@ -127,7 +130,7 @@ def how_to_declare(error: BaseException) -> str:
 
 
 def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
-    """Convert an instance of a subclass to the declared error class, dropping the subclass's extra data."""
+    """Convert an exception to the base class that the method declares, so that its extra fields are not sent."""
     if dataclasses.is_dataclass(declared.error) or all(isinstance(arg, _PLAIN) for arg in error.args):
         return declared.decode(declared.encode(error))
     return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

@@ -35,7 +35,7 @@ class HandlerTask(asyncio.Task[T]):
 
 
 def has_begun(task: asyncio.Task[Any]) -> bool:
-    """Return whether a task has run its first step."""
+    """Return whether an asyncio task has started executing its coroutine."""
     run: Any = task.get_coro()
     return inspect.getcoroutinestate(run) != inspect.CORO_CREATED
 
@@ -62,7 +62,7 @@ def may_nest() -> bool:
 
 
 def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Callable[..., asyncio.Task[Any]]:
-    """Return the function that starts handlers on a loop. Simulated loops provide their own.
+    """Return the function that creates handler tasks on an event loop. A simulated loop provides its own.
 
     Args:
         loop: the loop that runs the handlers.

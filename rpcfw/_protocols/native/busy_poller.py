@@ -51,7 +51,7 @@ _yield_core: Callable[[], None] = getattr(os, "sched_yield", _no_yield)
 
 
 class _Record:
-    """Measurements that show whether polling helps.
+    """Latency and CPU measurements, used to decide whether busy polling is faster than letting the event loop sleep.
 
     Attributes:
         pause: the number of writes before polling starts again.
@@ -73,7 +73,7 @@ class _Record:
         self.patience_s = math.inf
 
     def begin(self) -> None:
-        """Record the start of a polling period."""
+        """Record the CPU time used without busy polling, and start measuring the CPU time used with it."""
         if self.awake is not None:
             now = thread_time()
             self.work_asleep_s, self.work_from = now - self.work_from, now
@@ -91,17 +91,17 @@ class _Record:
         return is_cheap and _median(self.awake) < _MAX_TIME_RATIO * _median(self.asleep)
 
     def pay(self) -> None:
-        """Reset the backoff to its initial value, because polling reduced latency."""
+        """Reset the delay between busy polling attempts to its initial value, because polling reduced latency."""
         self.longer = _FIRST_PAUSE
 
     def wait(self) -> None:
-        """Double the backoff, because polling did not reduce latency."""
+        """Double the delay before the next busy polling attempt, because polling did not reduce latency."""
         self.longer = min(2 * self.longer, _LONGEST_PAUSE)
         self.pause = self.longer
         self.compare()
 
     def compare(self) -> None:
-        """Discard the samples and measure again, starting without polling."""
+        """Discard the latency samples, so that waits with and without busy polling are measured again."""
         self.asleep, self.awake = [], []
         self.patience_s = math.inf
 
@@ -150,7 +150,7 @@ class BusyPoller(PollPause):
         self._charged = self._small  # the record of the current polling period
 
     def expect(self) -> None:
-        """Record a write, which means that a response may arrive soon."""
+        """Tell the poller that data was written to a socket, so that it can start polling for the response."""
         if self.left:
             self.left -= 1
             return
@@ -196,7 +196,7 @@ class BusyPoller(PollPause):
         self._left = self._limit
 
     def heard(self) -> None:
-        """Record that data was received."""
+        """Tell the poller that data has arrived from the peer, which ends the current wait."""
         if self._written_at:
             self._time_wait()
         if self._active:

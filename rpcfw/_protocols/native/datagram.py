@@ -46,7 +46,7 @@ SCHEME: Final = "udp"
 
 
 def has_transport(endpoint: Endpoint, transports: Mapping[str, Transport]) -> bool:
-    """Return whether an endpoint can be used with these transports. Datagram endpoints need no transport."""
+    """Return whether `transports` supports an endpoint's URL scheme. Always True for datagram endpoints."""
     return endpoint.scheme in transports or endpoint.scheme == SCHEME
 
 
@@ -202,7 +202,7 @@ class DatagramServer(asyncio.DatagramProtocol):
 
 
 class Datagrams:
-    """The datagram endpoints of a server.
+    """Opens and closes the datagram sockets on which a server receives heartbeats and one-way calls.
 
     Args:
         dispatcher: runs the calls.

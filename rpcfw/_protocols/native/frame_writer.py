@@ -37,7 +37,7 @@ _Header = tuple[int, int, int, int, int]
 
 
 class _Bulk:
-    """A large message being sent: its header, its remaining parts, and a future for its completion."""
+    """A large outgoing message that is written in chunks: its header, its unsent data, and a future for completion."""
 
     __slots__ = ("done", "header", "parts", "size", "started", "total")
 
@@ -49,7 +49,7 @@ class _Bulk:
         self.done: asyncio.Future[bool] | None = None
 
     def take(self, count: int) -> list[memoryview]:
-        """Remove the next `count` bytes and return them as views."""
+        """Remove the next `count` bytes from the message's unsent data, and return them without copying."""
         taken = []
         self.size -= count
         while count:
@@ -63,7 +63,7 @@ class _Bulk:
 
 
 class FrameWriter(WriteBatcher):
-    """The sending side of one connection.
+    """Writes frames to one connection, batching small frames and splitting large messages into chunks.
 
     Attributes:
         limits: the peer's limits. This side's limits apply until the peer's HELLO arrives.
@@ -247,7 +247,7 @@ class FrameWriter(WriteBatcher):
         self._pump()
 
     def _pump(self) -> None:
-        """Write a few chunks while the transport accepts them, alternating between messages."""
+        """Write the next few chunks of the queued large messages, in turn, while the transport accepts more data."""
         if not self._bulk:
             return
         self.flush()

@@ -50,7 +50,9 @@ def _name_of(link: Link) -> str:
 
 
 class Session(Receiver, asyncio.BufferedProtocol):
-    """One end of a connection. The session is created first, and receives its transport in `connection_made`.
+    """One end of a connection, which reads and writes frames and handles keepalive pings.
+
+    The session is created first, and receives its transport in `connection_made`.
 
     Args:
         resources: shared with the other sessions of the same client or server.
@@ -164,7 +166,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._ping_guard = PingGuard(min_interval_s)
 
     def beat(self) -> None:
-        """Send a ping without waiting. The response updates `heard_at` and `peer_load`, and calls `on_pong`."""
+        """Send a heartbeat ping without waiting for the response.
+
+        When the response arrives, it updates `heard_at` and `peer_load`, and calls `on_pong`.
+        """
         self._pings = (self._pings + 1) & 0xFFFF_FFFF
         self.writer.send(PING, 0, 0, 0, self._pings)
 
@@ -229,7 +234,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     @property
     def head(self) -> bytes:
-        """The first part of the current frame's body, if the body was received in two parts (the PARTED flag)."""
+        """The bytes that precede the trailing binary value of the current frame, if that value was received separately.
+
+        Such a frame has the PARTED flag.
+        """
         return self._reader.head
 
     # asyncio protocol methods

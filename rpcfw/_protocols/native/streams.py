@@ -111,7 +111,10 @@ class ItemSender:
                 await close()
 
     def grant(self, credit: int) -> None:
-        """Add credit from the receiver. Raises ProtocolError if the amount is invalid."""
+        """Add flow control credit from the receiver, so that more items can be sent.
+
+        Raises ProtocolError if the amount is invalid.
+        """
         self._window.grant(credit)
         if self._granted is not None and self._window.credit > 0:
             if not self._granted.done():
@@ -172,7 +175,7 @@ class ItemSender:
 
 
 class ItemReceiver:
-    """Buffers a stream's incoming items, and grants credit as they are consumed.
+    """Buffers a stream's incoming items, and lets the sender send more as they are consumed.
 
     Items are validated when they are consumed, except that large batches are validated on arrival. The window bounds
     memory use, and large batches count against the budget until they are consumed. This class is designed for a single
@@ -271,7 +274,7 @@ class ItemReceiver:
             self._waiters.notify()
 
     def end_with(self, call: asyncio.Future[Any]) -> None:
-        """End the stream with the outcome of a call's future. Use this as a done callback."""
+        """End the stream when its call completes, with the call's error if it failed. Use this as a done callback."""
         self.end(None if call.cancelled() else call.exception())
 
     def drop(self) -> None:

@@ -23,7 +23,7 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 4096, 262_144
 
 
 class WritePacer:
-    """Selects the faster write strategy for a client by timing the replies on all of its socket connections.
+    """Measures whether a client is faster when it writes requests early or once per event loop iteration.
 
     Args:
         clock: returns the time in seconds.
@@ -45,7 +45,7 @@ class WritePacer:
         self._timings: tuple[list[float], list[float]] = ([], [])  # early writes, batched writes
 
     def joins(self, frames: int) -> bool:
-        """Record a read of `frames` replies, and return whether to write the next calls together."""
+        """Record that `frames` replies were read, and return whether to combine the next requests into one write."""
         if self._pause > 0:
             self._pause -= frames
             self.is_timing = self._pause <= 0

@@ -23,11 +23,11 @@ class Unsent(RpcError):
 
 
 class Abandoned(RpcError):
-    """Raised when a call is withdrawn from an unresponsive server. The cluster resends the call to another node."""
+    """Raised when the client stops waiting for an unresponsive server, so that it can resend the call to another."""
 
 
 class Repeater(Protocol):
-    """An object that can resend a call if the call's original connection did not handle it."""
+    """The interface for resending an RPC call that failed because its connection closed or stopped responding."""
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
         """Resend a call that failed with `error`."""
@@ -37,7 +37,10 @@ class Repeater(Protocol):
 def next_attempt(
     call: Call, recover: Recover | None, above: Repeater | None, began: float, error: BaseException
 ) -> Awaitable[Any] | None:
-    """Return an awaitable that resends or recovers a failed call, or None if the error is final."""
+    """Return an awaitable that resends a failed call or passes its error to the `recover` callback.
+
+    Returns None if the error should be raised to the caller instead.
+    """
     if not isinstance(error, RpcError):
         return None
     error.names_nodes = error.origin is not Origin.REMOTE
@@ -56,7 +59,7 @@ _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
 
 
 def has_key(metadata: bytes) -> bool:
-    """Return whether encoded metadata contains an idempotency key, or the cache ID from an earlier attempt."""
+    """Return whether encoded request metadata contains an idempotency key or a server's idempotency cache ID."""
     return _KEY_ON_THE_WIRE in metadata or _MEMORY_ON_THE_WIRE in metadata
 
 

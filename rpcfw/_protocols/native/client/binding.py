@@ -113,7 +113,7 @@ class Binder:
         return entry.id, DriftedCodec(codec_of(spec), agreement)
 
     def is_settled(self, spec: MethodSpec) -> bool:
-        """Return whether the result of `bind` can be reused for calls with other credentials.
+        """Return whether a method's compatibility check is final, and so also applies to calls with other credentials.
 
         Returns False if the server rejected the request for the service's schema.
         """
@@ -173,7 +173,7 @@ class Binder:
 
 
 class _Described:
-    """A server's schema for one service, with cached comparisons to the client's interfaces."""
+    """A service's schema as reported by the server, with cached results of comparing it to the client's interfaces."""
 
     def __init__(self, schema: Any) -> None:
         self._schema = schema

@@ -12,7 +12,7 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 class CallQueue:
-    """The calls waiting for a free slot on one connection.
+    """A queue of calls that wait because their connection has reached the server's limit on concurrent calls.
 
     Args:
         peer: the endpoint's address, for error messages.
@@ -41,7 +41,7 @@ class CallQueue:
         return 0 if self._waiting else max(0, self._left())
 
     async def turn(self, call: Call) -> bool:
-        """Wait for a free slot, which the caller must use immediately.
+        """Wait until the connection is below its limit on concurrent calls. The call must then be sent immediately.
 
         Returns False if the call should be sent on another connection instead.
 
@@ -65,7 +65,7 @@ class CallQueue:
                 self._loop.call_soon(self.admit)  # this call may still fail before it starts
 
     def admit(self) -> None:
-        """Let queued calls start while there are free slots."""
+        """Wake as many queued calls as the connection's limit on concurrent calls allows."""
         while self._waiting and self._left() > 0:
             place, _ = self._waiting.popitem(last=False)
             self._call(place, may_begin=True)

@@ -91,7 +91,7 @@ class Channel(Pool, RetryableHandler):
     # Calls
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
-        """Make a call on one of the connections. If the call fails, `recover` is called to handle the error."""
+        """Send a call over a pooled connection. If the call fails, the `recover` callback handles the error."""
         connection = self.sole
         if connection is None:
             if len(self._ready) < self._pool_size:
@@ -213,7 +213,7 @@ class Channel(Pool, RetryableHandler):
             self._on_change()
 
     def _retire(self, connection: ClientConnection) -> None:
-        """Remove a connection that has closed or no longer accepts calls."""
+        """Remove a connection from the pool after it has closed or stopped accepting calls."""
         if self.sole is connection:
             self.sole = None
         with contextlib.suppress(ValueError):

@@ -22,7 +22,7 @@ from rpcfw.transport import Transport
 
 
 class Shared:
-    """The options, resources and random generator that all channels of a client share."""
+    """The connection options, buffers and random number generator that a client uses for all of its endpoints."""
 
     def __init__(self, options: ConnectionOptions, rng: random.Random) -> None:
         self.options = options
@@ -142,7 +142,7 @@ class Connector:
             await asyncio.wait([self._attempt])
 
     def _failed(self, error: RpcError) -> None:
-        """Compute the backoff after a failed attempt."""
+        """Record a failed connection attempt, and compute how long to wait before the next one."""
         options = self._shared.options
         wait_s = min(options.max_backoff_s, options.first_backoff_s * 1.6 ** min(self._failures, 64))
         self._failures += 1

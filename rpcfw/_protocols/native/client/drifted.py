@@ -12,7 +12,7 @@ from rpcfw.errors import Code, RpcError
 
 
 class DriftedCodec(MethodCodec):
-    """A copy of a codec that adds the differences between client and server to its errors.
+    """A codec for a method that the client and server define differently. Its errors list the schema differences.
 
     Args:
         codec: the method's codec.
@@ -31,7 +31,7 @@ class DriftedCodec(MethodCodec):
             self.items_out = _DriftedPlan.of(codec.items_out, agreement.refused_by_client)
 
     def explained(self, error: Exception) -> Exception:
-        """Add the differences between the client's and server's definitions to an error about an argument or item."""
+        """Add the schema differences between client and server to an error about an argument or stream item."""
         if isinstance(error, RpcError) and error.code is Code.INVALID_ARGUMENT:
             is_of_reading = not error.executed or error.message.startswith(
                 f"{self.path}: an item does not fit"

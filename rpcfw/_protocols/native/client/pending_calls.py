@@ -91,7 +91,7 @@ class PendingCalls(Caller):
         return 0.0 if self._pending else self._loop.time() - self._idle_since
 
     def _expect(self, call: Call, codec: MethodCodec, stream: int) -> asyncio.Future[Any]:
-        """Register a pending call and return its future."""
+        """Register a call as waiting for its reply, and return the future that receives the result."""
         future: asyncio.Future[Any] = self._loop.create_future()
         self._pending[stream] = (future, codec, call)
         self._deadlines.watch(call.deadline)
@@ -136,7 +136,7 @@ class PendingCalls(Caller):
     # Calls that end without a reply
 
     def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
-        """End a call before its reply arrives, and notify the server once. A waiting caller gets `error`."""
+        """Stop waiting for a call's reply, and tell the server to cancel it. A waiting caller gets `error`."""
         pending = self._pending.pop(stream, None)
         if pending is None:
             return
@@ -150,11 +150,11 @@ class PendingCalls(Caller):
             pending[0].set_exception(error)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
-        """Fail the matching queued calls with `Unsent`, so that they are resent to another server."""
+        """Fail the queued calls that match a predicate with `Unsent`, so that they are resent to another server."""
         self._queue.turn_away(which)
 
     def abandon(self, which: Callable[[Call], bool]) -> None:
-        """Fail the matching unary calls with `Abandoned`, because the server is unresponsive."""
+        """Stop waiting for an unresponsive server, and fail the unary calls that match a predicate with `Abandoned`."""
         for stream, (_, codec, call) in list(self._pending.items()):
             if codec.is_unary and not codec.spec.oneway and which(call):
                 error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} does not answer")
@@ -204,7 +204,7 @@ class PendingCalls(Caller):
         self._on_closed()
 
     def _ended(self) -> None:
-        """Start queued calls after a call ended without a reply."""
+        """Let queued calls use the capacity freed by a call that ended without a reply, for example by timing out."""
         self._queue.admit()
         if not self._pending:
             self._rest()

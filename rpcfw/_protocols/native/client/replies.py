@@ -33,7 +33,7 @@ Pending = tuple["asyncio.Future[Any]", MethodCodec, Call]
 
 
 class ReplySource(Protocol):
-    """The connection that a reply arrived on."""
+    """The connection attributes needed to decode a reply: the server's address and the session."""
 
     peer: str
     session: Session

@@ -110,7 +110,10 @@ class ClientRequests(PendingCalls):
     if compiled is None:
 
         def begin(self, call: Call, now: float) -> asyncio.Future[Any] | None:
-            """Send a small unary request and return its future. Returns None if the call needs the slow path."""
+            """Send a small unary request without waiting, and return the future for its reply.
+
+            Returns None if the request must be sent with `call_with_checks` instead.
+            """
             found, stream, session = self._methods.get(call.method), self.next_stream, self.session
             if found is None or stream >= self._look_at:
                 return None
@@ -152,7 +155,7 @@ class ClientRequests(PendingCalls):
             return future
 
     async def call_with_checks(self, call: Call) -> Any:
-        """Make a call on the slow path. Used if the call is large, has streams, or needs a connection check."""
+        """Make a call that `begin` cannot send, because it is large, has streams, or may have to be queued."""
         body, self._encoded = self._encoded, None
         now = self.clock()
         found = self._methods.get(call.method)
@@ -184,7 +187,7 @@ class ClientRequests(PendingCalls):
         return await self._send(call, codec, (flags, method, extra), body)
 
     async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
-        """Send a request of any kind, and wait for its result."""
+        """Write a request to the connection, including large and streaming requests, and wait for its result."""
         flags, method, extra = head
         stream, writer = self.next_stream, self.session.writer
         self.next_stream = stream + 1
@@ -255,7 +258,7 @@ class ClientRequests(PendingCalls):
             self._look_at = min(self.next_stream + queue.free, MAX_STREAM_ID)
 
     def _require_checks(self) -> None:
-        """Make the next call run the checks in `_wait_for_capacity`."""
+        """Make the next call first check that the connection is writable and below its concurrency limit."""
         self._look_at = 0
 
     async def _bind(self, call: Call) -> Bound:
@@ -290,7 +293,10 @@ class ClientRequests(PendingCalls):
             )
 
     def _metadata_head(self, call: Call) -> bytes:
-        """Return the encoded metadata prefix. It is cached, because the next call often has the same metadata."""
+        """Return the encoded metadata that precedes the arguments in a request body.
+
+        The value is cached, because consecutive calls often have the same metadata.
+        """
         metadata = call.metadata_bytes
         head = with_metadata(metadata, b"")
         if has_key(metadata):

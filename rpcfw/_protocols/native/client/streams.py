@@ -108,7 +108,7 @@ class ClientStreams:
             sender.stop()
 
     def items_of(self, stream: int) -> int:
-        """Return the number of reply items received so far."""
+        """Return the number of items received so far in a call's streamed reply."""
         receiver = self._receivers.get(stream)
         return receiver.arrived if receiver is not None else 0
 
@@ -119,7 +119,7 @@ class ClientStreams:
     # Frames from the server
 
     def take_items(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Handle an ITEMS frame."""
+        """Pass a batch of stream items from the server (an ITEMS frame) to the call that is reading them."""
         receiver = self._receivers.get(stream)
         if receiver is None or stream not in self._calls:
             return  # the call was cancelled or timed out
@@ -128,7 +128,7 @@ class ClientStreams:
             self._abandon(stream, problem)
 
     def take_credit(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Handle a CREDIT frame."""
+        """Handle a flow control update from the server (a CREDIT frame), which lets a call send more stream items."""
         sender = self._senders.get(stream)
         if sender is not None:
             sender.grant(extra)
@@ -176,7 +176,7 @@ class ClientStreams:
 
 
 class _Received:
-    """The batches of a streamed reply. Closing or dropping this object early cancels the call."""
+    """Iterates over the item batches of a streamed reply. Closing or discarding it early cancels the call."""
 
     __slots__ = ("_over", "_pump", "_receiver", "_stream", "_streams")
     cancel_safe = True
@@ -216,7 +216,7 @@ class _Received:
 
 
 def _source(call: Call, codec: MethodCodec) -> AsyncIterator[Any]:
-    """Return the call's stream argument."""
+    """Return the async iterator that the caller passed as the argument of a client-streaming method."""
     assert codec.stream_index is not None
     source: AsyncIterator[Any] = call.arguments[codec.stream_index]
     if not hasattr(source, "__aiter__"):

@@ -56,7 +56,7 @@ def compiled_requests(connection: ServerRequests) -> Any:
 
 
 class _SlowPath:
-    """The callbacks of the compiled core for one connection.
+    """The Python callbacks that the compiled extension uses for the parts of a call it cannot handle itself.
 
     Attributes:
         is_timed: whether the core records the start time of every call. This is true if an observer needs the duration
@@ -79,7 +79,7 @@ class _SlowPath:
         ticks: int,
         heard_at: float,
     ) -> Call:
-        """Build the `Call` object on first access."""
+        """Create the `Call` object for a request that the compiled extension handles. Called on first access."""
         deadline = heard_at + ticks / TICKS_PER_S if ticks else math.inf
         exchange = ServerExchange(self._connection, entry.codec, stream, deadline=deadline)
         return Call(entry.spec, arguments, deadline, metadata, None, exchange)
@@ -90,7 +90,7 @@ class _SlowPath:
         Observation.begin(self._observe(call, self._observers.clock(), size))
 
     def register_suspended(self, call: Call, task: Any) -> None:
-        """Register a call whose handler has suspended, so that it can be cancelled."""
+        """Track a call whose handler is waiting at an `await`, so that the call can be cancelled."""
         connection = self._connection
         exchange: ServerExchange = call.server_context  # type: ignore[assignment]  # set in `call_of`
         exchange.task = task
@@ -110,7 +110,9 @@ class _SlowPath:
         error: BaseException | None,
         begun: tuple[float, int],
     ) -> None:
-        """Complete a call whose outcome is not a small result. This runs in the handler's task and context.
+        """Finish a call that the compiled extension cannot reply to, such as one that failed or has a large result.
+
+        This runs in the handler's task and context.
 
         `body` is the encoded result, or None if encoding failed. `begun` holds the start time, if `is_timed`, and the
         size of the arguments.
@@ -140,7 +142,10 @@ class _SlowPath:
                 connection.dispatcher.finish(exchange)
 
     def _observe(self, call: Call, began: float, size: int) -> CountedCall:
-        """Return the `Observation` for a call whose start the compiled core has already counted."""
+        """Return the `Observation` that records a call for observers, without counting the call's start a second time.
+
+        The compiled extension has already counted it.
+        """
         exchange, observers = _exchange_of(call), self._observers
         seen = exchange.observation
         if not isinstance(seen, CountedCall):

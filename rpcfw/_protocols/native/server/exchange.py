@@ -61,7 +61,7 @@ class MethodTable:
 
 
 class Connection(Protocol):
-    """The connection that a call arrived on."""
+    """The interface that a call in progress needs from the server connection that received it."""
 
     session: Session
     dispatcher: Dispatcher

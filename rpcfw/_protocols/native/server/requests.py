@@ -93,7 +93,7 @@ class ServerRequests:
         return self._rested_at if self._compiled is None else max(self._compiled.last, self._rested_at)
 
     def expect_late(self) -> None:
-        """Delay the next handlers by one loop iteration, because no data has arrived for a while.
+        """Start the next handlers one event loop iteration late, because the connection has been silent for a while.
 
         The next data may have been delayed by the network, so a request may be followed directly by its RESET. With the
         delay, the handler of such a call never runs.
@@ -219,17 +219,17 @@ class ServerRequests:
         self.dispatcher.explain(context, asked, metadata, error, send)
 
     def _silence(self, exchange: ServerExchange) -> None:
-        """Mark a call as expecting no reply."""
+        """Mark a call so that the server sends no reply when its handler ends."""
         self._silent += not exchange.silent
         exchange.silent = True
 
     def _orphan(self, exchange: ServerExchange) -> None:
-        """Mark a call as orphaned, because its connection was lost."""
+        """Record that the client's connection was lost while this call was running."""
         self._silence(exchange)
         exchange.orphaned = True
 
     def _check_streams(self, flags: int) -> None:
-        """Raise RpcError if the client may not open another call with these flags.
+        """Raise RpcError if a new request would exceed the connection's limit on concurrent calls.
 
         The client does not count calls without a reply, because it cannot know when their handlers end. Up to
         `max_streams` such calls may therefore run in addition.

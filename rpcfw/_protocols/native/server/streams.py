@@ -32,7 +32,7 @@ class ServerStreams:
     def open(
         self, exchange: ServerExchange, stream: int, flags: int, arguments: tuple[Any, ...]
     ) -> tuple[Any, ...]:
-        """Open a call's streams, and return its arguments including the client's stream.
+        """Set up sending and receiving for a streaming call, and return the handler's arguments, including any stream.
 
         Args:
             exchange: the call's state, on which the sender and receiver are stored.
@@ -58,7 +58,7 @@ class ServerStreams:
         return codec.with_stream(arguments, receiver.items())
 
     def take_items(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Handle an ITEMS frame."""
+        """Pass a batch of stream items from the client (an ITEMS frame) to the handler that is reading them."""
         exchange = self._exchanges.get(stream)
         if exchange is None or exchange.receiver is None:
             return  # the handler has ended or takes no stream
@@ -71,7 +71,7 @@ class ServerStreams:
             receiver.end()
 
     def take_credit(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
-        """Handle a CREDIT frame."""
+        """Handle a flow control update from the client (a CREDIT frame), which lets a handler send more items."""
         exchange = self._exchanges.get(stream)
         if exchange is not None and exchange.sender is not None:
             exchange.sender.grant(extra)

@@ -12,7 +12,7 @@ from rpcfw.errors import ProtocolError
 
 
 class Assembly:
-    """A chunked message that is being received.
+    """The buffer and progress of one large message that is being reassembled from chunks.
 
     Attributes:
         total: the size of the message.
@@ -33,7 +33,7 @@ class Assembly:
 
 
 class Assemblies:
-    """The chunked messages being received on one connection.
+    """Reassembles the large messages that arrive in chunks on one connection.
 
     Args:
         max_message_bytes: the maximum size of a message.
@@ -100,7 +100,7 @@ class Assemblies:
         return assembly
 
     def place(self, stream: int, kind: int, length: int) -> tuple[memoryview, int]:
-        """Return the buffer for a frame that continues or ends a message, and how many leading bytes to skip.
+        """Return the part of a message's buffer that its next chunk belongs in, and how many leading bytes to skip.
 
         Raises ProtocolError if the frame has the wrong length.
         """
@@ -119,7 +119,7 @@ class Assemblies:
         return body.view[start + skipped : start + length], skipped
 
     def drop(self, stream: int) -> None:
-        """Remove a message that is complete or whose stream was reset."""
+        """Stop tracking a chunked message, because it is complete or its call was cancelled."""
         assembly = self.by_stream.pop(stream, None)
         if assembly is None:
             return

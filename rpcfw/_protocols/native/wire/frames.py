@@ -99,12 +99,12 @@ METADATA_HEAD_BYTES = _U32.size
 
 
 def with_metadata(metadata: bytes, body: bytes) -> bytes:
-    """Return the body for a frame with the METADATA flag."""
+    """Prefix a frame body with encoded metadata. The frame must be sent with the METADATA flag."""
     return _U32.pack(len(metadata)) + metadata + body
 
 
 def split_metadata(body: bytes | memoryview, limit: int) -> tuple[bytes, bytes | memoryview]:
-    """Split a body into its metadata and the rest.
+    """Split a frame body into its metadata prefix and the payload that follows it.
 
     Raises RpcError RESOURCE_EXHAUSTED if the metadata exceeds `limit`, or INVALID_ARGUMENT if it is truncated.
     """

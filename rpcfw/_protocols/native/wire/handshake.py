@@ -33,7 +33,7 @@ class MethodEntry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hello:
-    """The first frame that each side sends.
+    """The handshake message, in which each side states its limits and the server lists its methods.
 
     `services` maps each service name to its version and its methods by name, and is empty for a client. `memory` is the
     ID of the server's idempotency cache, if it has one.

@@ -23,7 +23,7 @@ _MAX_HEAD_BYTES = 4096
 
 
 class LargeBody:
-    """A large body that is being received.
+    """The receive buffer for a large frame or message, allocated at its final size to avoid copies.
 
     Attributes:
         head: the prefix before `view`. Empty if `view` holds the whole body.
@@ -68,7 +68,7 @@ class LargeBody:
 
 
 class _Store(io.BytesIO):
-    """A `BytesIO` that is written through a view.
+    """A `BytesIO` that ignores the `BufferError` raised by closing it while a `memoryview` of it still exists.
 
     If the buffer and the view are dropped with their connection, the garbage collector may close the buffer while the
     view still exists.

@@ -19,7 +19,7 @@ SLOWER = 1.02
 
 
 class Verdict(enum.Enum):
-    """The action to take after a keepalive check."""
+    """The result of a keepalive check: do nothing, ping the peer, or treat the connection as lost."""
 
     QUIET = "quiet"
     PING = "ping"
@@ -80,7 +80,7 @@ class Liveness:
 
 
 class PingGuard:
-    """Counts pings that arrive sooner than allowed.
+    """Detects a peer that sends keepalive pings more often than allowed.
 
     Args:
         min_interval_s: the minimum interval between two pings.

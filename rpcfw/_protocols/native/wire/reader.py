@@ -110,7 +110,7 @@ class FrameReader(Splitter):
         self.error: ProtocolError | None = None
 
     def target(self) -> memoryview:
-        """Return the buffer for the next read."""
+        """Return the buffer that the next bytes from the socket should be read into."""
         if self._body is not None:
             if self._body_filled < self._direct_end:
                 return self._body[self._body_filled : self._direct_end]
@@ -191,7 +191,7 @@ class FrameReader(Splitter):
         )
 
     def _within(self, header: _Header, body: bytes, handlers: OnFrames) -> int:
-        """Handle a complete frame that is a chunk, or that arrives while chunked messages are in progress."""
+        """Copy a frame into the chunked message that it belongs to, or pass it to its handler if it belongs to none."""
         _, kind, flags, method, stream, extra = header
         if kind == CHUNK or (stream in self._assemblies and kind in _MESSAGE_FRAMES):
             place, skipped = self._destination(header, body)
@@ -232,14 +232,14 @@ class FrameReader(Splitter):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
     def _is_parted(self, stream: int) -> bool:
-        """Return whether the current frame completes a body that is received as a prefix and a binary value."""
+        """Return whether the current frame completes a message whose trailing binary value has a separate buffer."""
         if self._large is not None:
             return bool(self._large.head)
         assembly = self._assemblies.get(stream)
         return assembly is not None and assembly.body is not None and bool(assembly.body.head)
 
     def _reach_ahead(self, stream: int, size: int) -> None:
-        """Read the next frame header together with the current chunk, which saves one read.
+        """Extend the next socket read to include the header of the following frame, which saves a system call.
 
         The next chunk overwrites the header in the message buffer.
         """

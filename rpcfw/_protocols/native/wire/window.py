@@ -14,12 +14,12 @@ MAX_CREDIT = 1 << 31
 
 
 def cost_of(body_bytes: int, items: int) -> int:
-    """Return the credit that a batch of items consumes."""
+    """Return how many bytes of the flow control window a batch of stream items uses."""
     return body_bytes + items * ITEM_OVERHEAD
 
 
 class SendWindow:
-    """The sender's side of one stream's credit."""
+    """Tracks how many more bytes a stream's sender may send before it must wait for the receiver."""
 
     __slots__ = ("credit",)
 
@@ -55,7 +55,10 @@ class ReceiveWindow:
         self.credit -= cost
 
     def consume(self, cost: int) -> int:
-        """Record that the application consumed a batch. Returns the credit to grant now, which may be 0."""
+        """Record that the application has read a batch of items.
+
+        Returns the number of bytes of flow control credit to send back to the sender now, which may be 0.
+        """
         self.consumed += cost
         if self.consumed * 2 < self.size:
             return 0
