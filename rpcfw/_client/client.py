@@ -178,7 +178,7 @@ class Client:
         return {} if self._cluster is None else self._cluster.counts
 
     def watch(self, interface: type) -> None:
-        """Start discovering and connecting to the servers of an interface before its first call."""
+        """Start discovering and connecting to the servers that provide a service, so its first call is faster."""
         self.attach()
         if self._cluster is not None:
             self._cluster.watch(spec_of(interface).name)
@@ -243,7 +243,7 @@ class Client:
         await self.close()
 
     def _found(self, source: Registry | Sequence[str | Endpoint]) -> Registry | list[Endpoint]:
-        """Validate `source`, and return it as a registry or a list of endpoints."""
+        """Validate the servers given to a client, and return them as a registry or a list of endpoints."""
         if isinstance(source, str | Endpoint):
             raise TypeError(f"source={str(source)!r} is one endpoint: write connect({str(source)!r})")
         if not isinstance(source, Sequence):
@@ -305,7 +305,7 @@ def _release(
     cluster: Cluster | None,
     registry: Registry | None,
 ) -> None:
-    """Clean up a client that was garbage collected without being closed.
+    """Schedule the cleanup of a client that was garbage collected without `close()` being called.
 
     The connections are closed once the calls in progress have finished.
     """

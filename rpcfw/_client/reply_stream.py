@@ -90,7 +90,7 @@ class _Reply:
     # Cleanup of abandoned streams
 
     def interrupted(self) -> None:
-        """Record that a read was cancelled.
+        """Handle the cancellation of a task that was waiting for the next item of the stream.
 
         The reader may read again. However, if the cancellation ends the task that created the stream, the call is
         closed. Otherwise, a reference to the finished task could keep the stream open.
@@ -107,7 +107,7 @@ class _Reply:
             self._leave()
 
     def let_go(self, *, over: bool) -> None:
-        """Clean up after the stream was garbage collected. This may be called from any thread."""
+        """Release the call after its `ReplyStream` was garbage collected. This may be called from any thread."""
         loop = self._loop
         self._over |= over
         if loop is None or loop.is_closed():
@@ -155,7 +155,7 @@ class _Reply:
         self._task = self._loop.create_task(self._relay(), name=f"rpcfw {self._path}")
 
     async def _relay(self) -> None:
-        """Make the call, and pass one batch of items to the reader each time the reader requests one."""
+        """Start the streaming call, and fetch a batch of reply items each time the consumer asks for more."""
         outcome: BaseException = self._closed()
         try:
             self._items = await self._call()

@@ -41,11 +41,11 @@ _UNARY = CallKind.UNARY
 
 
 class Caller(Protocol):
-    """The interface that a stub requires from a client."""
+    """The parts of a client that a stub needs to make calls: its handler, default timeout and event loop."""
 
     @property
     def handler(self) -> Handler:
-        """The handler that receives the calls."""
+        """The function that a stub passes each call to, which runs the client's middleware and sends the request."""
         ...
 
     @property
@@ -132,7 +132,7 @@ class Stub(core.Stub):
         return stub
 
     def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[T]:  # pyright: ignore[reportInvalidTypeVarUse]
-        """Make a call that returns a single value of the type declared by the generated method."""
+        """Send an RPC that has a single reply, typed as the return value of the generated stub method."""
         loop: Any = self._loop
         if not (
             self._thread._is_owned() and loop.is_running() if ASKS_SYSTEM else get_running_loop() is loop
@@ -296,7 +296,7 @@ def bind_arguments(method: MethodSpec, arguments: tuple[Any, ...], named: dict[s
 
 
 def wrong_loop() -> RpcError:
-    """Return the error for a client that is used on a different event loop."""
+    """Create the error raised when a client is used outside the event loop that it was first used on."""
     return RpcError(
         Code.FAILED_PRECONDITION,
         "this client belongs to another event loop, or was created before a fork; create one per process and loop",

@@ -29,7 +29,7 @@ class Pipe:
         self._room = asyncio.Event()
 
     async def fill(self, items: AsyncIterator[Any]) -> None:
-        """Add all items, waiting while the queue is full. Runs on the event loop."""
+        """Copy items from an async iterator into the queue, waiting while it is full. Runs on the event loop."""
         async for item in items:
             with self._changed:
                 self._items.append(item)
@@ -40,13 +40,13 @@ class Pipe:
                 await self._room.wait()
 
     def end(self) -> None:
-        """Mark the end of the items. Can be called from any thread."""
+        """Signal that no more items will be queued, so that `drain()` can finish. Can be called from any thread."""
         with self._changed:
             self._ended = True
             self._changed.notify()
 
     def drain(self) -> Iterator[Any]:
-        """Yield the items until they end. Runs in the consuming thread."""
+        """Yield queued items in the consuming thread, blocking while the queue is empty, until `end()` is called."""
         while True:
             with self._changed:
                 while not self._items and not self._ended:
@@ -83,7 +83,7 @@ class Feed:
         self.is_callers = not (in_thread or is_class or hasattr(items, "fileno"))
 
     async def items(self) -> AsyncIterator[Any]:
-        """Yield the items on the event loop."""
+        """Yield the items of the sync iterable asynchronously, without blocking the event loop."""
         loop = asyncio.get_running_loop()
         if not self.is_callers:  # a daemon thread, so that a blocked read does not prevent exit
             threading.Thread(target=self.serve, name="rpcfw-items", daemon=True).start()
@@ -99,7 +99,7 @@ class Feed:
             self.end()
 
     def end(self) -> None:
-        """Stop requesting items. Can be called from any thread."""
+        """Make `serve()` stop reading from the iterable and return. Can be called from any thread."""
         self._wanted.put(None)
 
     def serve(self) -> None:
@@ -124,7 +124,7 @@ class Feed:
 def _answer(
     loop: asyncio.AbstractEventLoop, asked: asyncio.Future[Any], item: Any, error: Exception | None
 ) -> bool:
-    """Pass an item or error to the event loop. Returns False if the loop is closed."""
+    """Resolve the future `asked` with an item or error from another thread. Returns False if its loop is closed."""
     try:
         loop.call_soon_threadsafe(_settle, asked, item, error)
     except RuntimeError:

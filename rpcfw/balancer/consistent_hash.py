@@ -89,7 +89,10 @@ class ConsistentHash:
         return self._best_with_room(table.nodes, scores)
 
     def _best_with_room(self, nodes: Sequence[Node], scores: Sequence[float]) -> Node:
-        """Return the highest-scoring node that is not overloaded. Such a node always exists, because `bound >= 1`."""
+        """Return the node that ranks highest for a hash key, skipping nodes with too many calls in progress.
+
+        At least one node is always within the load limit, because `bound >= 1`.
+        """
         weights = [node.weight for node in nodes]
         in_flight = [node.in_flight for node in nodes]
         if sum(weights) <= 0:
@@ -179,7 +182,7 @@ class IpHash:
 
 
 class _Table:
-    """Precomputed seeds (address hashes) for a sequence of nodes.
+    """The precomputed address hashes (seeds) of a list of nodes, used to rank the nodes for a key.
 
     Nodes with a registered weight of 0 are excluded, unless all weights are 0. The seeds are packed into one large
     integer, each in the lower half of a 128-bit lane, so a few operations mix the key into all of them. Each product
@@ -202,7 +205,7 @@ class _Table:
         self._inverse = [1.0 / weight for weight in weights] if min(weights) != max(weights) else None
 
     def scores(self, key: int) -> Sequence[float]:
-        """Return each node's score for a key. The node with the highest score owns the key.
+        """Return each node's rendezvous hashing score for a key. Calls with that key go to the highest-scoring node.
 
         The score is ln(u) / weight for a uniform value u, or just u if all weights are equal. The mixing function is
         from SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators").
@@ -221,7 +224,7 @@ class _Table:
 
 
 def _seed(node: Node, seeds: dict[Node, bytes]) -> bytes:
-    """Compute a node's seed as a 16-byte lane and cache it in `seeds`."""
+    """Return a 64-bit hash of the node's address, padded to 16 bytes, and cache it in `seeds`."""
     hashed = blake2b(node.endpoint.address.encode(), digest_size=8).digest()
     lane = seeds[node] = hashed + bytes(8)
     return lane

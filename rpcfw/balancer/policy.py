@@ -91,7 +91,7 @@ class Balancer(Protocol):
 
 @runtime_checkable
 class ClockAware(Protocol):
-    """The protocol for policies that need a clock.
+    """The protocol for load balancers and other policies that get the current time from the client.
 
     The client passes in the event loop's clock, because looking up the running loop costs more than picking a node.
     """

@@ -89,11 +89,10 @@ class PowerOfTwo:
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """Return the precomputed pairs of `nodes`, or an empty sequence if there are none.
+        """Return every ordered pair of `nodes`, so that two nodes can be drawn with a single random choice.
 
-        Pairs are only precomputed for a small sequence that is passed repeatedly.
-
-        Calls to other services and calls that are restricted to some nodes use different sequences.
+        The pairs are only built for a short node list that is passed repeatedly. Otherwise the result is empty. Calls
+        to other services and calls that are restricted to some nodes use different lists.
         """
         self._misses += 1
         if nodes is not self._other:
@@ -109,7 +108,7 @@ class PowerOfTwo:
         return ()
 
     def _draw(self, nodes: Sequence[Node]) -> _Pair:
-        """Draw two random nodes without using precomputed pairs."""
+        """Pick two random nodes to compare. This is the fallback when no list of node pairs has been cached."""
         count, drawn = len(nodes), self._bits(2 * _BITS)
         first = (drawn >> _BITS) * count >> _BITS
         # Pick one of the remaining nodes. A negative index counts from the end.

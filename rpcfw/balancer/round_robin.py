@@ -72,7 +72,7 @@ class _Rotation:
         self._times = 0  # consecutive picks from `_offered`
 
     def begin_round(self) -> int:
-        """Start a new round and return the position of the first node."""
+        """Start another pass through the node list, and return the index of the first node."""
         self.rounds += 1
         return -len(self.order)
 
@@ -114,7 +114,7 @@ class _Rotation:
         return picked
 
     def _settle(self) -> None:
-        """Convert the current position in the rotation into a pick count for each node."""
+        """Work out how often each node has been picked, from the completed rounds and the current list position."""
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):

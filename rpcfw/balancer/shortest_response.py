@@ -76,7 +76,7 @@ class ShortestResponse:
 
 
 def _mean_s(node: Node, now: float) -> float:
-    """Return the mean latency divided by the success rate, or 0 if there is no data."""
+    """Estimate a node's response time as its mean latency divided by its success rate, or 0 without data."""
     successes, failures, mean_s = node.statistics.window(now)
     if successes:
         return mean_s * (successes + failures) / successes

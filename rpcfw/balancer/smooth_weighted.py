@@ -44,7 +44,7 @@ class SmoothWeighted:
 
 
 class _Credit:
-    """A node's current credit in the smooth weighted round-robin algorithm."""
+    """A node's running score in weighted round robin. The node with the highest score is picked next."""
 
     __slots__ = ("amount",)
 
@@ -53,7 +53,7 @@ class _Credit:
 
 
 class _Credits:
-    """The round-robin credits of all nodes of one service."""
+    """The weighted round-robin scores of one service's nodes, which determine the node that is picked next."""
 
     __slots__ = ("_credits", "_left", "_nodes", "_older", "_recent", "_rotation")
 

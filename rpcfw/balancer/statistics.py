@@ -83,7 +83,10 @@ class Statistics(NodeLoad):
         self.seen_at = now
 
     def latency_s(self, now: float) -> float:
-        """Return the peak EWMA latency, which decays while no calls finish. Returns 0 before the first call."""
+        """Return the node's estimated latency in seconds, or 0 before the first call.
+
+        The estimate is a moving average that jumps up after a slow call (peak EWMA), and decays while no calls finish.
+        """
         if self.peak_s == 0.0:
             return 0.0
         return self.peak_s * _exp((self.seen_at - now) / self.decay_s)
@@ -107,7 +110,7 @@ class Statistics(NodeLoad):
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:
-        """Return the current bucket of the sliding window, which is still being filled."""
+        """Return the counters for the newest time slice (bucket) of the sliding window of call statistics."""
         good, bad = self.successes - self._successes_before, self.failures - self._failures_before
         return self._bucket, good, bad, self.total_s - self._total_before_s
 
@@ -117,7 +120,7 @@ class Statistics(NodeLoad):
         self._total_before_s = self.total_s
 
     def _turn(self, now: float) -> None:
-        """Advance the sliding window to the bucket that contains `now`."""
+        """Advance the sliding window of call statistics to the time `now`, discarding expired counts."""
         number = int(now / self._bucket_s)
         self._buckets = [
             bucket for bucket in (*self._buckets, self._present()) if bucket[0] > number - BUCKETS

@@ -85,7 +85,7 @@ class AdaptiveThrottle:
         return surplus / (requests + 1)
 
     def enter(self, now: float) -> int:
-        """Return 1 to allow a call, or 0 to reject it."""
+        """Decide at random, based on recent failures, whether to allow a call. Return 1 if allowed, otherwise 0."""
         share = self.refused_share(now)
         if self._notified_state is not State.CLOSED or share:
             self._notify(now, share)
@@ -95,7 +95,7 @@ class AdaptiveThrottle:
         return 1
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """Record the outcome of a call."""
+        """Count a finished call towards the failure rate that determines how many calls are rejected."""
         if failed is not None:
             self._window.add(now, failed)
 

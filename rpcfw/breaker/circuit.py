@@ -100,7 +100,7 @@ class Circuit:
         self._probes: dict[int, float] = {}  # ticket -> timeout time, earliest first
 
     def state(self, now: float) -> State:
-        """Return the current state."""
+        """Return whether the circuit breaker is closed, open or half-open."""
         if self.closed:
             return State.CLOSED
         return State.OPEN if now < self._retry_at else State.HALF_OPEN
@@ -112,7 +112,7 @@ class Circuit:
         return now >= self._retry_at and self._has_probe_slot(now)
 
     def enter(self, now: float) -> int:
-        """Return a ticket for a call, or 0 if the call is rejected."""
+        """Ask the circuit breaker to allow a call. Return a ticket number to pass to `leave()`, or 0 if rejected."""
         if self.closed:
             return self.ticket
         if now < self._retry_at:
@@ -130,9 +130,9 @@ class Circuit:
         return self.ticket
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """Record the outcome of a call that did not start since the circuit last closed.
+        """Record the outcome of a trial call (probe) that tests whether the node has recovered.
 
-        Only the outcomes of probe calls affect the state.
+        A failure reopens the circuit, and enough successes close it. Calls that are not current probes are ignored.
         """
         if self._probes.pop(ticket, None) is None or failed is None:
             return

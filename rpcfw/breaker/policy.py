@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class State(enum.Enum):
-    """The state of a breaker."""
+    """The state of a circuit breaker: closed (allows calls), open (rejects calls) or half-open (allows some)."""
 
     CLOSED = "closed"
     """Calls are allowed."""
@@ -30,7 +30,7 @@ class Breaker(Protocol):
     """
 
     def state(self, now: float) -> State:
-        """Return the current state."""
+        """Return whether the circuit breaker is closed, open or half-open."""
         ...
 
     def permits(self, now: float) -> bool:
@@ -38,7 +38,7 @@ class Breaker(Protocol):
         ...
 
     def enter(self, now: float) -> int:
-        """Request permission for a call. Return a positive ticket, or 0 if the call is rejected."""
+        """Ask the circuit breaker to allow a call. Return a positive ticket to pass to `leave()`, or 0 if rejected."""
         ...
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:

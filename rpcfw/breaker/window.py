@@ -25,7 +25,7 @@ class SecondsWindow:
         self._marks = [(0, 0)] * BUCKETS  # (calls, failures) at the start of each bucket
 
     def add(self, now: float, failed: bool) -> None:
-        """Count a call."""
+        """Add a call's outcome to the sliding window."""
         number = int(now * self._per_s)
         if number > self._number:
             self._move(number)
@@ -67,7 +67,7 @@ class CallsWindow:
         self._failed = 0
 
     def add(self, now: float, failed: bool) -> None:
-        """Count a call."""
+        """Add a call's outcome to the sliding window, dropping the oldest outcome if the window is full."""
         outcomes, at = self._outcomes, self._at
         if self._calls < len(outcomes):
             self._calls += 1

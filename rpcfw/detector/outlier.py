@@ -91,7 +91,7 @@ DEFAULT_RULES = OutlierRules()
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EjectionDecision:
-    """A decision to eject a node or to restore it.
+    """A decision to temporarily remove (eject) a failing or slow node from load balancing, or to restore it.
 
     Attributes:
         node_id: The ID of the node.
@@ -123,7 +123,7 @@ class NodeRecord:
         self.clear()
 
     def clear(self) -> None:
-        """Reset the counters for a new interval."""
+        """Reset the node's call counts at the start of a new outlier detection interval."""
         self.good = self.bad = 0
         self.total_s = 0.0
 
@@ -164,7 +164,8 @@ class Outlier:
         """Stop tracking a node that was removed or restarted.
 
         Returns:
-            Decisions for any nodes that must be restored to stay within `max_ejected`.
+            An `EjectionDecision` for each ejected node that must receive calls again. With one node fewer, the
+                number of ejected nodes may otherwise exceed the `max_ejected` fraction.
         """
         self._records.pop(node_id, None)
         self.out.pop(node_id, None)
@@ -189,7 +190,10 @@ class Outlier:
         record.total_s += latency_s
 
     def failed(self, node_id: str, now: float) -> EjectionDecision | None:
-        """Record a failure caused by the node. Return a decision if the node is ejected as a result."""
+        """Record a call that failed because of the node.
+
+        Returns an `EjectionDecision` if the node should now be removed from load balancing.
+        """
         record = self._records.get(node_id)
         if record is None or (self.out and self.is_ejected(node_id, now)):
             return None
@@ -219,7 +223,7 @@ class Outlier:
         return healthy < total * self._rules.panic
 
     def sweep(self, now: float) -> list[EjectionDecision]:
-        """Restore nodes whose ejection has expired and, once per interval, check for new outliers.
+        """Return nodes to load balancing when their ejection expires, and periodically eject failing or slow nodes.
 
         Call this at the time returned by `next_look()`.
         """
@@ -292,7 +296,7 @@ class Outlier:
                     yield decision
 
     def _eject(self, node_id: str, now: float, why: str) -> EjectionDecision | None:
-        """Eject a node, unless too many are ejected already."""
+        """Temporarily remove a node from load balancing, unless that would exceed the `max_ejected` limit."""
         if sum(now < until for until in self.out.values()) >= self._max_ejected_nodes():
             return None
         rules, record = self._rules, self._records[node_id]

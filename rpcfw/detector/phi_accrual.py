@@ -103,7 +103,7 @@ class PhiAccrual:
         self._deadline = now + self._mean_s + self._pause_s + self._max_y * self._std_s
 
     def suspicion(self, now: float) -> float:
-        """Return phi divided by the threshold. At 1 or more, the node is considered down."""
+        """Return how strongly the node is suspected to have failed, as `phi / threshold`. At 1 or more, it is down."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = self.phi(now) / self._threshold
@@ -111,7 +111,7 @@ class PhiAccrual:
         return max(1.0, share) if now >= self._deadline else min(_BELOW_ONE, share)
 
     def deadline(self) -> float:
-        """Return the time at which phi reaches the threshold if no heartbeat arrives."""
+        """Return the time at which the node will be considered down if no further heartbeat arrives."""
         return self._deadline
 
     def phi(self, now: float) -> float:

@@ -17,7 +17,7 @@ class FailureDetector(Protocol):
         ...
 
     def suspicion(self, now: float) -> float:
-        """Return the suspicion level, which rises from 0 after a heartbeat.
+        """Return how strongly the node is suspected to have failed. The value rises from 0 after each heartbeat.
 
         At 1 or more, the node is considered down.
         """

@@ -73,7 +73,7 @@ class RetryBudget(PendingDeposits):
         return state_of(self, plain.PendingDeposits)
 
     def deposit(self, now: float, calls: int = 1) -> None:
-        """Add the tokens for a number of calls. Do not count retries."""
+        """Add `ratio` retry tokens to the budget for each new call. Do not include retries in the count."""
         if now >= self._next:
             self._turn(now)
         self.untold += calls
@@ -90,7 +90,7 @@ class RetryBudget(PendingDeposits):
         return True
 
     def refund(self) -> None:
-        """Return the token of a retry that did not reach a server."""
+        """Put a token back into the retry budget, because the retry it was taken for never reached a server."""
         self._settle()
         self._tokens = min(self._tokens + 1.0, self.capacity)
 
@@ -107,7 +107,7 @@ class RetryBudget(PendingDeposits):
         return self._tokens
 
     def _settle(self) -> None:
-        """Add the tokens for all calls that have been counted but not yet deposited.
+        """Add retry tokens for the calls that were counted in `untold` instead of being passed to `deposit()`.
 
         The result is the same as depositing each call separately.
         """
@@ -116,7 +116,10 @@ class RetryBudget(PendingDeposits):
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)
 
     def _turn(self, now: float) -> None:
-        """Advance the sliding window and drop expired buckets. Pending deposits count towards the new bucket."""
+        """Advance the sliding window of call counts that determines the budget's capacity, dropping expired counts.
+
+        Calls whose tokens have not been added yet count towards the newest time slice.
+        """
         behind_s = now - self._next
         passed = 1 + int(min(behind_s / self._part_s, _PARTS))
         counts = [*self._counts, self._current, *[0] * (passed - 1)]

@@ -19,7 +19,7 @@ _NORMAL, _CRITICAL = Priority.NORMAL, Priority.CRITICAL
 
 
 class Ticket:
-    """The queue entry of a call that is waiting for a slot.
+    """The queue entry of a call that is waiting to run because the concurrency limit has been reached.
 
     Attributes:
         granted: `None` while waiting, `True` once the call has a slot, or `False` if a higher-priority call displaced
@@ -35,7 +35,7 @@ class Ticket:
 
 
 class Concurrency:
-    """A pool of concurrency slots with priorities and an optional queue.
+    """A concurrency limiter, like a semaphore with priorities and an optional queue. Each call takes one slot.
 
     Call `leave()` once for each successful `enter()` and each granted ticket. Sheddable calls may use at most 80% of
     the slots. Once a critical call has been seen, 10% are reserved for critical calls. Each priority's limit is rounded
@@ -102,11 +102,11 @@ class Concurrency:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether any call is waiting."""
+        """Whether any call is queued, waiting for a running call to finish."""
         return self.queue > 0 and any(self._queues)
 
     def ceiling(self, priority: Priority) -> int:
-        """Return the number of slots that calls with the given priority may use."""
+        """Return the concurrency limit that applies to calls with the given priority."""
         return self._ceilings[priority]
 
     def enter(self, priority: Priority = _NORMAL) -> bool:
@@ -158,7 +158,7 @@ class Concurrency:
         return ticket
 
     def give_up(self, ticket: Ticket, now: float) -> None:
-        """Remove a ticket from the queue. If the ticket was already granted a slot, pass the slot to the next call."""
+        """Remove a cancelled or timed-out call from the queue. If it was already granted a slot, release the slot."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
             self._admit()  # calls of a lower priority may have waited behind this one

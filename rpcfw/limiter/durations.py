@@ -13,7 +13,9 @@ _MEASURED_AS_0_S = 1e-9
 
 
 class Durations:
-    """A quantile of recent call durations, recomputed whenever an eighth of the samples have changed.
+    """Estimates how long a call will take, as a quantile (such as the median) of recent call durations.
+
+    The estimate is recomputed whenever an eighth of the samples have changed.
 
     Args:
         share: The quantile to compute, from 0 to 1. Defaults to the median.

@@ -45,7 +45,7 @@ _IMPROVED = 0.6
 
 
 class _Latency:
-    """Latency measurements for one kind of call.
+    """The recent and no-load latency of a group of similar calls, such as the calls to one method.
 
     Attributes:
         count: The number of samples in the current window.
@@ -134,7 +134,7 @@ class Gradient:
         return self._probing
 
     def floor_s(self, kind: str = "") -> float:
-        """Return the no-load latency for a kind of call in seconds, or 0 if it is unknown."""
+        """Return the latency in seconds of calls in the group `kind` when the server is not loaded, or 0 if unknown."""
         known = self._kinds.get(kind)
         return 0.0 if known is None else known.floor_s
 
@@ -207,7 +207,7 @@ class Gradient:
         self._forget_window()
 
     def _update_floor(self, known: _Latency, now: float) -> None:
-        """Move the estimate of the no-load latency towards the measured mean.
+        """Update the baseline (no-load) latency estimate from the mean latency of recent calls.
 
         The estimate only increases while calls are running one at a time.
         """
@@ -242,7 +242,7 @@ class Gradient:
         return max(float(self.min_limit), min(float(self.max_limit), limit))
 
     def _begin_probe(self, now: float, needed: float, rtt_s: float) -> None:
-        """Start measuring the no-load latency.
+        """Start measuring the baseline latency, which is how long calls take when the server is not loaded.
 
         The limit is temporarily lowered to about half of the concurrency that the current throughput requires.
         """

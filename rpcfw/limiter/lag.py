@@ -70,7 +70,7 @@ class LagMeter:
         self._reset()
 
     def touch(self) -> None:
-        """Keep the meter running for at least one more interval, starting it if necessary."""
+        """Keep measuring event loop lag for at least one more interval, starting the timer if necessary."""
         self._touched = True
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # the meter is stopped or was running on another loop
@@ -79,7 +79,7 @@ class LagMeter:
             self._arm(loop)
 
     def overdue_s(self, now: float) -> float:
-        """Return how many seconds the timer is overdue, or 0 if it is not due yet."""
+        """Return how many seconds late the lag-measuring timer currently is, or 0 if it is not due yet."""
         return max(0.0, now - self.due_at)
 
     def _arm(self, loop: asyncio.AbstractEventLoop) -> None:

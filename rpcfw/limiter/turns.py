@@ -53,7 +53,7 @@ class Turns:
         self._call_s = 0.0
 
     def enter(self, loop: asyncio.AbstractEventLoop, now: float, tolerance: float = 1.0) -> bool:
-        """Return whether a call may start.
+        """Return whether a call may start, or False if it has waited too long on an overloaded event loop.
 
         Args:
             loop: The running event loop.
@@ -85,7 +85,7 @@ class Turns:
         self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        """Handle the start of the next event loop iteration."""
+        """Measure how long the previous event loop iteration took, and clear the overload state if it was short."""
         loop = self._loop
         assert loop is not None
         now = loop.time()

@@ -23,7 +23,9 @@ def weighted(nodes: Sequence[Node]) -> Sequence[Node]:
 
 
 class Derived(Generic[T]):
-    """A cache of the results of `make(nodes)` for the last `MAX_SEQUENCES` node sequences, keyed by identity.
+    """Caches a value that a router computes from a list of nodes, so that it is not recomputed on every call.
+
+    The results of `make(nodes)` are kept for the last `MAX_SEQUENCES` lists, keyed by object identity.
 
     After every `GENERATION` lookups, all entries except the current one are evicted, so that removed nodes can be
     garbage collected.

@@ -138,5 +138,5 @@ def _by_prefix(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
 
 
 def _unit(key: bytes) -> float:
-    """Map a key to a number from 0 to 1, independent of the hashes that balancers use."""
+    """Hash a call's routing key to a number from 0 to 1, which decides the service version that it is sent to."""
     return int.from_bytes(blake2b(key, digest_size=8, person=b"canary").digest(), "little") / 2**64

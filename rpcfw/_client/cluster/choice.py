@@ -20,7 +20,7 @@ from rpcfw.errors import Code, Origin, RpcError
 
 
 class Choice:
-    """Selects one node of a service for a call."""
+    """Selects the node for a call by applying the routers, the circuit breakers and then the load balancer."""
 
     __slots__ = ("_balancer", "_options", "_service")
 
@@ -89,7 +89,7 @@ class Choice:
 
 
 def unavailable(message: str, details: dict[str, Any]) -> RpcError:
-    """Return the error for a call that has no available node."""
+    """Create the UNAVAILABLE error that is raised when a call cannot be sent to any node."""
     error = RpcError(Code.UNAVAILABLE, message, details, origin=Origin.LOCAL, executed=False)
     error.names_nodes = True
     return error

@@ -102,9 +102,10 @@ class Cluster(RetryableHandler):
     attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # accepts any cluster
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that cannot use the fast path.
+        """Send a call using full node selection, including routers, circuit breakers and redirects.
 
-        This applies to streaming calls, calls that have a `CallRoute`, and calls that must wait for an available node.
+        Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
+        calls that must wait for an available node.
         """
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
@@ -114,14 +115,14 @@ class Cluster(RetryableHandler):
         return pool.call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: Unsent | Abandoned) -> Awaitable[Any]:
-        """Resend a call that was never sent, or that was withdrawn from an unresponsive node."""
+        """Select a node again and resend a call that was never sent, or whose node stopped responding."""
         if isinstance(error, Abandoned):
             call = moved(call, error, asyncio.get_running_loop().time())
         return self.call_with_routing(call, recover)
 
     @property
     def peers(self) -> tuple[Peer, ...]:
-        """The cluster's `Peer` objects, one for each endpoint."""
+        """The `Peer` objects that track the connection and health of each server endpoint."""
         return tuple(self._peers.values())
 
     @property
@@ -163,7 +164,7 @@ class Cluster(RetryableHandler):
     # Methods used by pools
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """Return the peer for an endpoint and increment its reference count.
+        """Return the `Peer` that manages the connection to an endpoint, and increment its reference count.
 
         Returns None if no transport supports the endpoint's scheme.
         """
@@ -189,7 +190,10 @@ class Cluster(RetryableHandler):
         return has_transport(endpoint, transports) and "tcp" in transports
 
     def release(self, peer: Peer) -> None:
-        """Decrement a peer's reference count. When the count reaches zero, the peer closes after its calls finish."""
+        """Decrement the reference count of a server connection (`Peer`).
+
+        When no service uses the connection any more, it closes after its calls finish.
+        """
         peer.uses -= 1
         if peer.uses == 0 and not self._closed:
             self._peers.pop(peer.address, None)
@@ -199,7 +203,7 @@ class Cluster(RetryableHandler):
             leaving.add_done_callback(self._leaving.discard)
 
     def emit(self, event: ClusterEvent) -> None:
-        """Count an event and pass it to the listener. Exceptions from the listener are logged."""
+        """Count a `ClusterEvent` and pass it to the `on_event` callback. Exceptions from the callback are logged."""
         key = (event.kind, event.endpoint)
         if key in self.counts or len(self.counts) < MAX_COUNTS:
             self.counts[key] += 1
@@ -275,7 +279,7 @@ class Cluster(RetryableHandler):
             self.emit(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "reachable again"))
 
     def _look(self, now: float, late_s: float) -> None:
-        """Detect peers that have stopped or resumed responding.
+        """Check every server for a stall, and report the servers that have stopped or resumed responding.
 
         If this process was just paused, `late_s` is the length of the pause in seconds.
         """
@@ -293,7 +297,7 @@ class Cluster(RetryableHandler):
                 self._peer_changed(peer, None)
 
     def _peer_changed(self, peer: Peer, event: ClusterEvent | None) -> None:
-        """Update the pools after a peer changed state, and report `event` if there is one."""
+        """Update each service's available nodes after a server's state changed, and emit `event` if given."""
         if event is not None:
             self.emit(event)
         # The peer was released, and a new one may have replaced it at the same endpoint.
@@ -310,5 +314,5 @@ class Cluster(RetryableHandler):
 
 
 def _order(known: Registration) -> tuple[str, ...]:
-    """Return a sort key, so that the same registration always wins if an address is registered twice."""
+    """Return a sort key for registry entries, so that duplicates of an address are resolved deterministically."""
     return known.key, str(known.endpoint), known.version, known.instance

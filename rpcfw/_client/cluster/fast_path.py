@@ -24,7 +24,7 @@ _UNARY = CallKind.UNARY
 
 
 class Nodes(Repeater, Protocol):
-    """The cluster interface that the fast path requires.
+    """The parts of `Cluster` that `call_at_node` needs to send a unary call straight to a node.
 
     Attributes:
         fast_paths: the fast path of each service whose calls currently need no routing.
@@ -33,15 +33,16 @@ class Nodes(Repeater, Protocol):
     fast_paths: dict[str, FastPath]
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
-        """Make a call that cannot use the fast path.
+        """Send a call using full node selection, including routers, circuit breakers and redirects.
 
-        This applies to streaming calls, calls that have a `CallRoute`, and calls that must wait for an available node.
+        Simple unary calls skip these steps. This method handles streaming calls, calls that have a `CallRoute`, and
+        calls that must wait for an available node.
         """
         ...
 
 
 async def call_at_node(self: Nodes, call: Call, recover: Recover | None = None) -> Any:
-    """Select a node and send the call to it. Failures are handled by `recover`.
+    """Send a call to the node chosen by the load balancer, passing failures to the `recover` callback.
 
     The node is selected when the coroutine starts, which may be long after it was created.
     """

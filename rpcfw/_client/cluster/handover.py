@@ -20,7 +20,7 @@ from rpcfw.limiter import RetryBudget
 
 
 class Handover:
-    """Moves the calls of one service from stalled nodes to other nodes.
+    """Fails over the pending calls of one service from unresponsive nodes to other nodes.
 
     Each call is moved at most once, because the second node may be slow rather than unresponsive.
     """
@@ -33,11 +33,11 @@ class Handover:
         self._answered = 0  # calls already deposited in the budget
 
     def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Abort the attempts that are waiting on the `stalled` nodes, so that they can be resent to other nodes.
+        """Abort the calls that are waiting on unresponsive nodes, so that they can be resent to other nodes.
 
-        An attempt fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
+        A call fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
 
-        `nodes` contains all nodes of the service.
+        `stalled` contains the unresponsive nodes, and `nodes` contains all nodes of the service.
         """
         answered = sum(node.statistics.successes for node in nodes)
         self._budget.deposit(now, max(0, answered - self._answered))
@@ -57,7 +57,7 @@ class Handover:
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:
-    """Record in the call's route that the call is failing over to another node, and return the updated call."""
+    """Return the call with its `CallRoute` updated to record a failover away from an unresponsive node."""
     route = call.route
     if route is None:
         route = CallRoute()
@@ -76,5 +76,5 @@ def _may_move(call: Call) -> bool:
 
 
 def _is_bound(call: Call) -> bool:
-    """Return whether the call must stay on its current node."""
+    """Return whether a call is a broadcast or is pinned to one node, and so cannot fail over to another node."""
     return call.route is not None and (call.route.every or call.route.pinned is not None)

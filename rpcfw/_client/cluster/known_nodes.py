@@ -27,7 +27,7 @@ from rpcfw.registry import Registration
 
 
 class PoolOwner(Protocol):
-    """The interface that a pool requires from its cluster.
+    """The parts of `Cluster` that a service's node pool uses to share connections and report events.
 
     Attributes:
         fast_paths: the fast path of each service. Each pool adds and removes its own entry.
@@ -39,18 +39,18 @@ class PoolOwner(Protocol):
     fast_paths: dict[str, FastPath]
 
     def acquire(self, endpoint: Endpoint) -> Peer | None:
-        """Return the peer for an endpoint and increment its reference count.
+        """Return the `Peer` that manages the connection to an endpoint, and increment its reference count.
 
         Returns None if no transport supports the endpoint's scheme.
         """
         ...
 
     def release(self, peer: Peer) -> None:
-        """Decrement a peer's reference count, and close the peer when the count reaches zero."""
+        """Decrement the reference count of a server connection (`Peer`), and close it when no service uses it."""
         ...
 
     def emit(self, event: ClusterEvent) -> None:
-        """Report a cluster event."""
+        """Pass a `ClusterEvent`, such as a node going down, to the client's `on_event` callback."""
         ...
 
     def problem(self) -> str:
@@ -59,7 +59,7 @@ class PoolOwner(Protocol):
 
 
 class KnownNodes:
-    """The nodes of one service.
+    """Tracks the servers (nodes) that provide one service, and which of them can currently receive calls.
 
     Attributes:
         service: the service name.
@@ -104,7 +104,7 @@ class KnownNodes:
         self._waiting.notify()
 
     def update(self, registrations: Iterable[Registration]) -> None:
-        """Apply the registry's current list of registrations."""
+        """Update the service's nodes to match the entries that the service registry currently lists."""
         now, self._known = self._loop.time(), True
         wanted = {registration.endpoint.address: registration for registration in registrations}
         if self._options.subset is not None:
@@ -134,17 +134,17 @@ class KnownNodes:
         return self._known and (not listed or any(self.is_unavailable(node.peer) for node in listed))
 
     def is_unavailable(self, peer: Peer) -> bool:
-        """Return whether the peer belongs to this service and is down, draining, stalled or unhealthy."""
+        """Return whether `peer` is a server of this service that is down, shutting down, unresponsive or unhealthy."""
         is_lost = (peer.attempted and not peer.up) or peer.stalled or self.service in peer.unhealthy
         return is_lost and peer.address in self.nodes
 
     def changed(self, peer: Peer) -> None:
-        """Schedule a refresh of the eligible nodes after a peer's state has changed."""
+        """Schedule an update of the nodes that can receive calls, because the state of the server `peer` changed."""
         if peer.address in self.nodes:
             self._refresh_soon()
 
     def forget_statistics(self, peer: Peer) -> None:
-        """Reset a peer's statistics after its server restarted or recovered."""
+        """Reset this service's call statistics for the server `peer`, after it restarted or recovered."""
         node = self.nodes.get(peer.address)
         if node is not None:
             self._forget_statistics_of(node)
@@ -175,7 +175,7 @@ class KnownNodes:
         self._apply(back)
 
     def _refresh_soon(self) -> None:
-        """Schedule a refresh of the eligible nodes.
+        """Schedule an update of the list of nodes that can receive calls.
 
         The refresh runs before the next call or in the next event loop iteration. Multiple changes share one refresh.
         """
@@ -189,7 +189,7 @@ class KnownNodes:
             self._refresh()
 
     def _refresh(self, at: float = -math.inf) -> None:
-        """Recompute the eligible nodes and schedule the next refresh.
+        """Recompute which nodes can receive calls, and set a timer for the next update.
 
         A timer may fire slightly before its scheduled time `at`. In that case `at` is used as the current time, so that
         the same timer is not set again.
@@ -231,9 +231,9 @@ class KnownNodes:
         self._waiting.notify()
 
     def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
-        """Withdraw pending calls from stalled nodes, and return the nodes that are not stalled.
+        """Return the nodes that are still responding, and fail over the calls that are waiting on the others.
 
-        If every node is stalled or supports only one-way calls, withdraw nothing and return all nodes.
+        If every node is unresponsive or supports only one-way calls, leave the calls in place and return all nodes.
         """
         stalled = [node for node in nodes if node.peer.stalled]
         if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):
@@ -274,7 +274,7 @@ class KnownNodes:
             self._emit_event(kind, node.address, decision.why)
 
     def _failed(self, node: Node, now: float) -> None:
-        """Report a node's failed call to outlier detection."""
+        """Report a failed call to the outlier detector, which may temporarily stop sending calls to the node."""
         if self._outlier is None or self.nodes.get(node.address) is not node:
             return  # the node was removed, and another may have its address
         node.report_successes(now)

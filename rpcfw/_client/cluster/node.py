@@ -41,7 +41,7 @@ _ALWAYS_CHECK.closed = False
 
 
 class Node:
-    """One service at one endpoint, as passed to a balancer.
+    """A server that provides one service, with the statistics and circuit breakers used for load balancing.
 
     Attributes:
         registration: the node's registry entry.
@@ -130,7 +130,7 @@ class Node:
         return self.peer.reported
 
     def describe(self, registration: Registration) -> None:
-        """Update the node from its current registration."""
+        """Update the node's details, such as its load balancing weight, from its latest registry entry."""
         self.registration = registration
         self.weight = float(registration.endpoint.weight)
 
@@ -162,19 +162,25 @@ class Node:
                 outlier.succeeded(self.address, now, took_s, calls)
 
     def set_ejected(self, now: float, ejected: bool) -> None:
-        """Mark the node as ejected or restored. Restoring a node resets its statistics."""
+        """Record whether outlier detection has removed (ejected) this node from load balancing.
+
+        The node's statistics are reset when it is restored.
+        """
         self.report_successes(now)
         self.ejected = ejected
         if not ejected:
             self.statistics.forget()
 
     def paused(self, now: float) -> None:
-        """Record that this process was paused until `now`. The latency of calls that started earlier is ignored."""
+        """Record that the client process was suspended or blocked until `now`.
+
+        Calls that started earlier are excluded from the latency estimate, because the server did not cause the delay.
+        """
         if self._timed_from != math.inf:
             self.is_untimed, self._timed_from = True, now
 
     def permits(self, call: Call, now: float) -> bool:
-        """Return whether all breakers would allow this call."""
+        """Return whether the circuit breakers for this node and for the called method would both allow the call."""
         if self.breaker is not None and not self.breaker.permits(now):
             return False
         breaker = self.method_breakers.get(call.method)
@@ -189,9 +195,9 @@ class Node:
         return any(breaker.state(now) is not State.CLOSED for breaker in self.method_breakers.values())
 
     async def handler(self, call: Call) -> Any:
-        """Make a call on this node and record its outcome.
+        """Send a call to this node, and record the outcome in its statistics and circuit breakers.
 
-        Calls on the fast path bypass this method and update the node directly.
+        For speed, simple unary calls bypass this method and update the node directly.
         """
         begun, passed = self.now(), None
         try:
@@ -213,9 +219,10 @@ class Node:
     # Call outcomes. These methods are inlined for speed, because they run for every call.
 
     def begins(self, call: Call, now: float) -> Passed:
-        """Record the start of a call, and return the circuit breakers that allowed it, each with its ticket.
+        """Check a new call against the node's circuit breakers, and count it as in progress.
 
-        Raises `RpcError` if a breaker rejects the call.
+        Returns `(breaker, ticket)` pairs. Pass each ticket to its breaker's `leave()` when the call ends. Raises
+        `RpcError` if a breaker rejects the call.
         """
         passed: Passed = ()
         breaker = self.breaker
@@ -230,7 +237,7 @@ class Node:
         return passed
 
     def succeeded(self, begun: float, now: float, passed: Passed) -> None:
-        """Record a successful call."""
+        """Record a successful call in the node's latency statistics and circuit breakers."""
         statistics = self.statistics
         if self.is_untimed:
             begun = self.counted_from(begun, now)
@@ -254,7 +261,7 @@ class Node:
         return now - self.statistics.peak_s  # leaves the latency estimate unchanged
 
     def failed(self, begun: float, error: BaseException, passed: Passed) -> None:
-        """Record a failed or cancelled call."""
+        """Record a failed or cancelled call in the node's statistics and circuit breakers."""
         self._left(passed, begun, self._judge(error))
 
     def _enter_method(self, call: Call, now: float, passed: Passed) -> Passed:
@@ -277,7 +284,7 @@ class Node:
         return (*passed, (breaker, ticket))
 
     def _unlisted(self) -> RpcError:
-        """Return the error for a call whose node was removed before the call started."""
+        """Create the UNAVAILABLE error for a call whose node was removed from the registry before it was sent."""
         message = f"{self.address} was removed: no longer listed in the registry"
         error = RpcError(Code.UNAVAILABLE, message, executed=False)
         error.endpoint = self.address
@@ -341,13 +348,13 @@ class Node:
             statistics.succeeded(now, now - begun)
 
     def count_failure(self, now: float, latency_s: float) -> None:
-        """Count a call as a failure of this node."""
+        """Record a failed call in the node's statistics, and report it to outlier detection."""
         self.statistics.failed(now, latency_s)
         self._on_failure(self, now)
 
 
 class WarmingNode(Node):
-    """A node whose weight grows while its server warms up."""
+    """A node whose load balancing weight rises gradually after its server starts (slow start)."""
 
     __slots__ = ("_weight",)
 

@@ -37,7 +37,7 @@ _MAX_NAMES = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PeerResources:
-    """Resources shared by the peers of one client."""
+    """The settings and objects that all of a client's server connections (`Peer` objects) share."""
 
     options: ClusterOptions
     shared: Shared
@@ -107,7 +107,7 @@ class Peer:
             )
 
     def warmth(self, now: float) -> float:
-        """Return the warm-up factor for the peer's weight, from 0.1 to 1, based on the server's uptime."""
+        """Return the fraction of its full load balancing weight, from 0.1 to 1, that the server gets at its uptime."""
         warm_up_s = self._options.warm_up_s
         if not warm_up_s or self._started_at == -math.inf:
             return 1.0
@@ -119,7 +119,7 @@ class Peer:
         return self.up and self._silence.stalled
 
     def look(self, now: float, late_s: float) -> None:
-        """Check whether the peer has stopped responding, and ping it if necessary.
+        """Check whether the server has stopped responding, and ping it if it has gone quiet during a call.
 
         If this process was just paused, `late_s` is the length of the pause in seconds.
         """
@@ -134,12 +134,12 @@ class Peer:
                     self._ping(connections, now)
 
     def unlist(self) -> None:
-        """Record that the registry no longer lists the peer, so it will not reconnect."""
+        """Stop reconnecting to this server, because the service registry no longer lists it."""
         if self._close_reason:
             self._went_down("no longer listed in the registry")
 
     async def leave(self) -> None:
-        """Close the peer gracefully, after the calls in progress have finished.
+        """Close the connections to this server once the calls in progress have finished.
 
         No new calls are sent. If this coroutine is cancelled, the peer closes immediately.
         """
@@ -151,7 +151,7 @@ class Peer:
             await self.channel.close()
 
     async def close(self) -> None:
-        """Close the peer immediately."""
+        """Close the connections to this server without waiting for calls in progress."""
         await self._stop()
         await self.channel.close()
 
@@ -237,7 +237,7 @@ class Peer:
         return max(self._options.heartbeat_s, self.reported.get("ping_s", 0.0) * SLOWER)
 
     async def _until(self, at: float, connection: ClientConnection) -> float:
-        """Wait until `at` or until the connection stops accepting calls, and return the current time.
+        """Sleep until the event loop time `at`, or until the connection becomes unusable. Return the current time.
 
         A timer that fires slightly early counts as on time. Otherwise a second timer would be set for the same instant.
         """
@@ -255,7 +255,10 @@ class Peer:
         return loop.time()
 
     def _heard(self, load: Mapping[str, Any]) -> None:
-        """Process the contents of a heartbeat. Values of an unexpected type are ignored."""
+        """Update the server's load, instance ID, health and shutdown status from a heartbeat message.
+
+        Values of an unexpected type are ignored.
+        """
         now = asyncio.get_running_loop().time()
         numbers = {name: load[name] for name in _NUMBERS if isinstance(load.get(name), int | float)}
         self.reported = numbers
@@ -282,7 +285,7 @@ class Peer:
         self._came_up()
 
     def _channel_changed(self) -> None:
-        """Update the peer's state after a connection opened or stopped accepting calls."""
+        """Update whether the server is up or down, after one of its connections opened or stopped accepting calls."""
         wakeup = self._wakeup
         if wakeup is not None:
             _wake(wakeup, -math.inf)

@@ -45,7 +45,7 @@ class Pool(KnownNodes):
     # Routing
 
     async def call_with_routing(self, call: Call, recover: Recover | None) -> Any:
-        """Send a call to one node, or broadcast it to all nodes. Failures are handled by `recover`."""
+        """Send a call to one node or broadcast it to all nodes, passing failures to the `recover` callback."""
         while True:
             began = self._loop.time()
             try:
@@ -151,7 +151,7 @@ class Pool(KnownNodes):
         return route.pinned is not None and (node is None or node.peer.attempted)
 
     def _pinned_node_error(self, route: CallRoute) -> RpcError:
-        """Return the error for a call that is pinned to an unavailable node.
+        """Create the error for a call that must go to one specific node, when that node is unavailable.
 
         The error details omit `waited_s`, which allows the `Retry` middleware to retry the call.
         """

@@ -31,10 +31,9 @@ def preferred(usable: tuple[Node, ...], known: Iterable[Node], *, patient: bool)
 
 
 def active_priority(known: Iterable[Node]) -> list[Node]:
-    """Return the nodes in the active priority group.
+    """Return the nodes with the lowest priority value for which at least one node is reachable.
 
-    This is the group with the lowest priority value that has a reachable node. If no node is reachable, it is the group
-    with the lowest value overall.
+    Nodes with higher values are backups. If no node is reachable, return those with the lowest value overall.
     """
     nodes = list(known)
     lowest = min((node.registration.priority for node in nodes if node.peer.up), default=None)

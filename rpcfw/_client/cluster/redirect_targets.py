@@ -23,7 +23,7 @@ MAX_REDIRECT_TARGETS = 100
 
 
 class RedirectTargets:
-    """The connections to a client's redirect targets.
+    """Connections to servers that a `Redirect` error pointed to, but that are not among the client's nodes.
 
     Args:
         permits: returns whether calls may be redirected to an endpoint.
@@ -40,7 +40,7 @@ class RedirectTargets:
         self._channels: dict[str, Channel] = {}
 
     async def call(self, address: str, call: Call, recover: Recover | None) -> Any:
-        """Send a call to the redirect target at `address`. Failures are handled by `recover`."""
+        """Send a redirected call to the server at `address`, passing failures to the `recover` callback."""
         began = asyncio.get_running_loop().time()
         try:
             return await self._channel(address).attempt(call)

@@ -26,7 +26,7 @@ _PUNCTUAL_S = 0.01
 
 
 class Silence:
-    """Tracks how long a connected peer has gone without sending data.
+    """Detects an unresponsive server by tracking when it last sent data and whether it answers pings.
 
     The methods take the current time as an argument, in seconds.
 
@@ -59,16 +59,16 @@ class Silence:
         return not self._is_early or now - self._pinged_at >= least_s
 
     def heard(self, at: float) -> float:
-        """Record that data was last received at the time `at`.
+        """Record that the server last sent data at the time `at`, and return the time to measure its silence from.
 
-        Returns `at` plus the total time for which this process has been paused since then.
+        The result is `at` plus any time that the client process has since spent paused, when it could not read data.
         """
         if at != self._heard_at:
             self._heard_at, self._excused = at, 0.0
         return at + self._excused
 
     def look(self, now: float, heard_at: float, late_s: float, *, owes: bool) -> bool:
-        """Update `stalled`, and return whether to ping the peer.
+        """Mark the server as `stalled` if a ping has timed out, and return whether to send it a new ping.
 
         Args:
             now: the current time.
@@ -93,7 +93,7 @@ class Silence:
 
 
 class SilenceWatch:
-    """A timer that calls the `look` callback five times per second.
+    """A timer that runs the check for unresponsive servers (the `look` callback) five times per second.
 
     The callback receives the current time and, if this process was just paused, the length of the pause.
 

@@ -13,15 +13,16 @@ Passed = tuple[tuple[Breaker, int], ...]
 
 
 class StreamObserver(Protocol):
-    """The node interface for recording the outcome of streaming calls."""
+    """The parts of `Node` that `StreamedCall` uses to record the latency and outcome of a streaming call."""
 
     now: Callable[[], float]
     statistics: Statistics
 
     def counted_from(self, begun: float, now: float) -> float:
-        """Return the start time from which to measure a call's latency.
+        """Return the start time to use when calculating a call's latency.
 
-        The time is adjusted if the call's actual latency should not affect the statistics.
+        This is normally `begun`. It is adjusted for misleading samples, such as the first call to a node, so that they
+        do not change the latency estimate.
         """
         ...
 
@@ -31,7 +32,7 @@ class StreamObserver(Protocol):
 
 
 class StreamedCall:
-    """Tracks a streamed reply for its node. The call counts as in flight until the stream ends.
+    """Records a server-streaming call in its node's statistics, where it counts as in progress until it ends.
 
     Circuit breakers are updated when the first item arrives. The node also records how the stream ended, but not how
     long it lasted.
@@ -51,7 +52,7 @@ class StreamedCall:
         self._latency_s = -1.0  # time to the first item
 
     def began(self, failed: bool | None = False) -> None:
-        """Record that the first item has arrived, or that the stream ended without any items."""
+        """Report the call's outcome to the circuit breakers, when the first item arrives or the stream ends empty."""
         now = self._node.now()
         if failed is False:
             self._latency_s = now - self._node.counted_from(self._begun, now)
