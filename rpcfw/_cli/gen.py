@@ -11,7 +11,7 @@ from rpcfw_codegen import check, generate, schemas_of, stale, write
 
 
 def generate_files(target: str, output: Path, *, width: int, as_json: bool) -> None:
-    """Write stubs and skeletons, and print which files changed."""
+    """Generate client stubs and server base classes, write them to disk, and print which files changed."""
     files = generate(target, output, width=width)
     changed = write(files)
     if as_json:

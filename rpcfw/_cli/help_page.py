@@ -26,7 +26,7 @@ _USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
 
 
 class Command(TyperCommand):
-    """A command that uses this module's help layout."""
+    """A Typer command whose ``--help`` page wraps to the terminal width instead of being truncated."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Write the help page."""
@@ -38,7 +38,7 @@ class Command(TyperCommand):
 
 
 class Group(TyperGroup):
-    """A command group that uses this module's help layout.
+    """A Typer command group whose ``--help`` page wraps to the terminal width instead of being truncated.
 
     Its usage errors include the invalid value, which Typer sometimes omits.
     """
@@ -152,7 +152,7 @@ def _is_argument(parameter: Any) -> bool:
 
 
 def _as_typed(argument: Any) -> str:
-    """Return an argument's name for the usage line. Any brackets come from its metavar."""
+    """Return the placeholder for a positional argument in help text: its metavar, or its name in uppercase."""
     return str(argument.metavar or argument.name.upper())
 
 

@@ -56,7 +56,7 @@ def remarks(method: Schema) -> list[str]:
 
 
 def _marker(marker: Mapping[str, Any]) -> str:
-    """Format a marker in Python syntax, such as ``access(roles=['admin'])``. Unset fields are omitted."""
+    """Format a decorator recorded in a schema, such as ``access(roles=['admin'])``, omitting empty arguments."""
     values = ", ".join(f"{name}={value!r}" for name, value in marker["values"].items() if value)
     return f"{marker['name']}({values})" if values else str(marker["name"])
 
@@ -93,7 +93,7 @@ def _default(named: Schema) -> str:
 
 
 class _Messages:
-    """Collects the types used by a set of methods."""
+    """Formats the message types that a service's methods refer to as Python class definitions."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Exit(enum.IntEnum):
-    """The exit codes. `EXIT_CODES` describes them to users."""
+    """The process exit codes of the `rpcfw` command. `EXIT_CODES` holds their descriptions."""
 
     OK = 0
     FAILED = 1
@@ -150,7 +150,7 @@ def _write(text: str) -> None:
 
 
 def to_json(value: Any, *, indent: Literal[2] | None = None) -> str:
-    """Encode a value as JSON. Non-JSON types use the notation that `rpcfw._cli.values` parses."""
+    """Encode a value as JSON, writing bytes as ``base64:...`` and dates and times as ISO 8601 strings."""
     import orjson  # imported here, so that --help does not load it
 
     value = jsonable(value)

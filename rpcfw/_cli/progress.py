@@ -32,7 +32,7 @@ class ProgressLine:
         self._shown = 0
 
     def due(self) -> bool:
-        """Return whether an update is due, and if so start the next interval."""
+        """Return whether it is time to redraw the progress line, and restart the timer if it is."""
         now_s = self._clock()
         if now_s - self._shown_at_s < self.every_s:
             return False

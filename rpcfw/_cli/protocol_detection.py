@@ -39,9 +39,9 @@ _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
 
 
 async def other_protocol(endpoint: Endpoint, connecting: asyncio.Future[Any]) -> str:
-    """Run `detect_protocol` during a connection attempt and return its result.
+    """While a connection attempt is pending, check whether the server speaks a protocol other than rpcfw.
 
-    If the connection succeeds first, return an empty string.
+    Returns a message that names the protocol, or an empty string if it is unknown or the connection succeeds first.
     """
     detecting = asyncio.ensure_future(detect_protocol(endpoint))
     try:
@@ -112,7 +112,7 @@ def _protocol(reply: bytes) -> str:
 
 
 async def _answer(endpoint: Endpoint, words: bytes, *, tls: bool = False) -> bytes | None:
-    """Send a probe and return the start of the response, or None if this kind of connection is not accepted."""
+    """Send `words` over a new connection and return the first bytes of the reply, or None if connecting fails."""
     # skip certificate verification, because this only identifies the protocol
     context = ssl._create_unverified_context() if tls else None
     host = endpoint.host if tls else None

@@ -53,7 +53,7 @@ def _typed(value: Any) -> str:
 
 
 class _Sampler:
-    """Generates one example value. Its size is limited, because the schema is untrusted and may be recursive."""
+    """Generates an example value for a schema type, limiting its size in case the schema is recursive or hostile."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
@@ -98,7 +98,7 @@ class _Sampler:
 
 
 def _within(value: float, rules: Mapping[str, Any], step: float) -> float:
-    """Clamp a value to the range that the constraints allow."""
+    """Clamp a number to a field's ``ge``, ``gt``, ``le`` and ``lt`` limits, staying `step` inside exclusive ones."""
     least = max(rules.get("ge", -math.inf), rules.get("gt", -math.inf) + step)
     most = min(rules.get("le", math.inf), rules.get("lt", math.inf) - step)
     return float(min(max(value, least), most))

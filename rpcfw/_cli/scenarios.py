@@ -23,7 +23,7 @@ _PROGRESS_INTERVAL_S = 0.1
 def play_many(
     target: str, seeds: range, *, jobs: int | None, as_json: bool, limit_s: float | None = None
 ) -> None:
-    """Run a scenario's seeds in parallel and print a summary. Exits with `Exit.FAILED` if any seed fails.
+    """Run a simulation once per random seed and print a summary. Exits with `Exit.FAILED` if any run fails.
 
     A seed fails if it takes longer than `limit_s` of real time.
     """

@@ -50,7 +50,7 @@ _UNREACHABLE_ERRORS = (
 
 
 class TargetServers:
-    """An async context manager for querying the target server or registry.
+    """An async context manager that connects to the server or service registry given on the command line.
 
     Args:
         access: The URL and credentials.
@@ -161,7 +161,7 @@ class TargetServers:
             return await self._schema_at(client, service)
 
     async def _names(self, candidates: Sequence[str]) -> dict[str, list[str]]:
-        """Return the service names, with their methods if known."""
+        """Return the names of the available services, along with their method names where those are known."""
         if self.registry is None:
             return {service.name: service.methods for service in await self._services_at(self.client)}
         try:
@@ -214,7 +214,7 @@ class TargetServers:
 
     @contextlib.asynccontextmanager
     async def _servers(self, service: str) -> AsyncIterator[rpcfw.Client]:
-        """Open a client that is used to fetch a service's description from the servers that provide the service."""
+        """Open a client to the servers that provide a service, in order to fetch the service's description."""
         assert self.registry is not None
         found = await first_snapshot(self.registry, service, self._timeout_s, self.where)
         endpoints = sorted((registration.endpoint for registration in found), key=str)[:_ASKED]
@@ -295,7 +295,7 @@ def opened(url: str) -> Registry:
 async def first_snapshot(
     registry: Registry, service: str, timeout_s: float | None, where: str
 ) -> frozenset[Registration]:
-    """Return the current registrations of a service.
+    """Return the servers that a registry currently lists for a service.
 
     Raises RpcError with UNAVAILABLE if the registry does not respond in time.
     """

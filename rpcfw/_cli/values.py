@@ -50,7 +50,7 @@ def parse_json(text: str) -> Any:
 
 
 class ValueReader:
-    """Parses values according to the types of one service.
+    """Converts command line text and JSON into call arguments, using the types in a service's schema.
 
     Args:
         definitions: The type definitions from the service's schema.
@@ -87,7 +87,7 @@ class ValueReader:
         return self.from_json(text, schema, path)
 
     def from_json(self, value: Any, schema: Schema, path: str) -> Any:
-        """Convert a parsed JSON value to its wire form. Most validation is left to the server.
+        """Convert a parsed JSON value into the value to send for a schema type. The server does most of the validation.
 
         Raises ValueProblem for errors that the server would ignore or could not explain, such as unknown fields and
         invalid base64.
@@ -152,7 +152,7 @@ class ValueReader:
         return _untyped(value, path)
 
     def _in_order(self, read: Mapping[str, Any], definition: Schema, path: str) -> list[Any]:
-        """Return the field values of an array-like class as a list. Skipped fields are filled with their defaults."""
+        """Return the field values of a class that is serialized as an array, using defaults for skipped fields."""
         fields = [*definition["fields"]]
         while fields and fields[-1]["name"] not in read and not fields[-1]["required"]:
             fields.pop()
@@ -187,7 +187,7 @@ class ValueReader:
         return self.from_text(text, textual, path)
 
     def _member(self, value: Any, union: Schema) -> Schema | None:
-        """Return the union member that matches a JSON value, or None."""
+        """Choose which type in a union, such as ``int | str``, a JSON value belongs to. Returns None if none fits."""
         members = [member for member in union["members"] if self._takes(member, value)]
         if _is_number(value) and (not members or _is_rounded(value)):
             members = [member for member in union["members"] if member["kind"] == "decimal"] or members
@@ -202,7 +202,7 @@ class ValueReader:
         return members[0] if members else None
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
-        """Return whether a value's discriminator matches a union member. Members with no discriminator always match."""
+        """Return whether a value's tag field selects this type in a tagged union. Types without a tag always match."""
         tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True
@@ -342,7 +342,7 @@ _FROM_NUMBER: Mapping[str, Callable[[str, str], Any]] = {
 
 
 def _untyped(value: Any, path: str) -> Any:
-    """Replace each `_Literal` number in a parsed JSON value with a built-in float."""
+    """Convert the non-integer numbers from `parse_json`, which retain their source text, into plain floats."""
     if isinstance(value, dict):
         return {key: _untyped(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, list):
@@ -351,7 +351,10 @@ def _untyped(value: Any, path: str) -> Any:
 
 
 def _is_exact(default: Any, schema: Schema) -> bool:
-    """Return whether a schema default can be sent unchanged. Schemas store bytes and durations in another form."""
+    """Return whether a field's default value can be copied from the schema into a request without conversion.
+
+    This is not the case for bytes and durations, which schemas encode differently from requests.
+    """
     kind = schema["kind"]
     if not isinstance(default, str | list | dict) or default in ([], {}):
         return True
@@ -372,7 +375,7 @@ def _json_or_text(text: str, path: str) -> Any:
 
 
 def _has_parts(schema: Schema) -> bool:
-    """Return whether values of a type can only be written as JSON."""
+    """Return whether a type is a compound type, such as a list, that must be given as JSON on the command line."""
     if schema["kind"] == "union":
         members = [member for member in schema["members"] if member["kind"] != "null"]
         return all(map(_has_parts, members))

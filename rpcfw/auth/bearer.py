@@ -152,7 +152,10 @@ class BearerToken:
             self._source.begin()
 
     async def _replace(self, call: Call, refused: str) -> bool:
-        """Try to replace a rejected token. Return whether a different token is now available."""
+        """Try to get a new bearer token after the server rejected one.
+
+        Return whether a different token is available.
+        """
         now = asyncio.get_running_loop().time()
         if self._value == refused and now - self._replaced_at >= _REPLACE_INTERVAL_S:
             self._replaced_at = now

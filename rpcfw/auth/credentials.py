@@ -21,7 +21,7 @@ _SALT: Final = secrets.token_bytes(32)
 
 
 class Credentials(NamedTuple):
-    """The credentials of a call."""
+    """The unverified bearer token in a call's metadata, and the user on whose behalf the call is made, if any."""
 
     token: str | None = None
     on_behalf_of: str | bytes | None = None
@@ -77,7 +77,7 @@ def token_hash(token: str) -> bytes:
 
 
 def keyed(digest: bytes) -> bytes:
-    """Hash a SHA-256 digest with the per-process key."""
+    """Rehash a token's SHA-256 digest with a secret per-process key, so that lookup timing reveals nothing about it."""
     return hashlib.blake2b(digest, key=_SALT).digest()
 
 

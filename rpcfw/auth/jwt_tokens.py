@@ -165,7 +165,7 @@ class JwtTokens(TokenVerifier):
         self._known.clear()  # tokens of a removed key are no longer valid
 
     def _should_fetch(self, age_s: float) -> bool:
-        """Return whether the keys are older than `age_s` and no fetch was started recently.
+        """Return whether to refresh the JWT verification keys: they are older than `age_s` and not recently requested.
 
         If this returns True, the caller must start a fetch.
         """

@@ -176,7 +176,10 @@ def _certified_key(given: Any) -> Any:
 
 
 def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
-    """Pair a key with its compatible algorithms. Also return PyJWT's message if the key is too short."""
+    """Load a JWT verification key and work out which of the allowed algorithms it supports.
+
+    Returns the key, or None if it is unusable, along with PyJWT's message if the key is too short.
+    """
     loaded: Any = None
     fitting, problem = [], ""
     material = _certified_key(given)

@@ -146,7 +146,7 @@ class Login:
         return principal
 
     def _find_roles(self, method: MethodSpec) -> _Roles | None:
-        """Return the required role groups, or None for a public method. A caller needs one role from each group."""
+        """Return the sets of roles that a method requires, or None if it is public. A caller needs one role per set."""
         rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]
         rules = rules or self._given_rules(method)
         if any(rule.is_public for rule in rules):
@@ -154,7 +154,10 @@ class Login:
         return tuple(rule.roles for rule in rules if rule.roles)
 
     def _given_rules(self, method: MethodSpec) -> list[AccessRule]:
-        """Look up a method in `rules`, first by its service and then by the nearest base interface that defines it."""
+        """Return the access rules from ``Login(rules=...)`` that apply to a method.
+
+        A rule for the method's own service takes precedence over rules for the interfaces that it inherits from.
+        """
         if method.service in self._rules:
             return [self._rules[method.service][1]]
         bases = [

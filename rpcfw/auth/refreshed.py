@@ -26,14 +26,14 @@ _current: ContextVar[Refreshed[Any] | None] = ContextVar("rpcfw_refreshed", defa
 
 
 class _Failure(NamedTuple):
-    """A failed attempt. `reason` contains no credentials, so it may be logged or sent to another process."""
+    """A failed attempt to fetch a token or keys. `reason` contains no secrets, so it is safe to log or send."""
 
     error: Exception
     reason: str
 
 
 class Refreshed(Generic[T]):
-    """A value that is fetched on demand, with at most one fetch in progress.
+    """Fetches a token or verification keys on demand. Concurrent callers share a single fetch.
 
     Args:
         fetch: Returns the value. An async function runs on the event loop, a sync function in a thread.
@@ -49,17 +49,20 @@ class Refreshed(Generic[T]):
 
     @property
     def is_fetching_here(self) -> bool:
-        """Whether the current task is part of the fetch, in which case waiting for the fetch would deadlock."""
+        """Whether this code was called by the function that fetches the token or keys, so waiting would deadlock."""
         return _current.get() is self
 
     @property
     def is_fetching(self) -> bool:
-        """Whether a fetch is in progress on this loop."""
+        """Whether the token or keys are currently being fetched on the running event loop."""
         task = self._task
         return task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
 
     def begin(self) -> asyncio.Task[_Failure | None]:
-        """Start a fetch unless one is in progress. The fetch task's result is None on success, or the last failure."""
+        """Start fetching the token or keys, unless a fetch is already running.
+
+        Returns the task, whose result is None on success or the last failure otherwise.
+        """
         if self._task is None or not self.is_fetching:
             with detached():  # the fetch is shared, so it must not inherit this call's deadline
                 self._task = asyncio.get_running_loop().create_task(self._run(), name=f"fetch {self._what}")

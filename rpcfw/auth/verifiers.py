@@ -23,7 +23,7 @@ _Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None
 
 
 class TokenVerifier(abc.ABC):
-    """An authenticator for signed tokens. Another verifier may accept a token that this one rejects."""
+    """An authenticator for signed tokens, such as JWTs. If it rejects a token, the other verifiers are still tried."""
 
     @abc.abstractmethod
     def __call__(self, call: Call) -> Principal | Awaitable[Principal | None] | None:

@@ -177,7 +177,7 @@ class FollowingContext(ssl.SSLContext):
         return handshake
 
     def follow(self) -> ssl.SSLContext:
-        """Reload the certificate files if they have changed, and return the most recent valid context."""
+        """Reload the certificate files if they have changed, and return the most recent valid SSL context."""
         stamp = self._stamp()  # taken before reading, so that a change during the read is noticed next time
         if stamp != self._loaded:
             try:

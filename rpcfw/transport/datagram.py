@@ -103,7 +103,7 @@ class DatagramListener:
     """A UDP socket that receives datagrams from any sender and can reply to them."""
 
     def __init__(self, endpoint: Endpoint, transport: asyncio.DatagramTransport) -> None:
-        """Wrap a bound transport. `endpoint` must contain the actual port."""
+        """Wrap a bound asyncio UDP transport. `endpoint` must contain the port that was assigned, rather than 0."""
         self.endpoint = endpoint
         self._transport = transport
 

@@ -24,7 +24,7 @@ def descriptor_limit() -> int | None:
 
 
 def is_among_last(descriptor: int) -> bool:
-    """Return whether a file descriptor number is in the reserved range just below the process's limit."""
+    """Return whether a file descriptor's number is so close to the open file limit that the process may run out."""
     limit = descriptor_limit()
     return limit is not None and descriptor >= limit - min(_MOST_KEPT, limit // 8)
 

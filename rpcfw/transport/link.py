@@ -28,7 +28,7 @@ resources before `connection_made`.
 
 
 class Link(Protocol):
-    """A bidirectional byte stream. Use it only from the event loop that created it.
+    """An open connection that carries bytes in both directions. Use it only from the event loop that created it.
 
     After `connection_lost`, only `is_closing` is safe to call: other methods may raise RuntimeError on uvloop, and
     `abort` may raise AttributeError on asyncio. Do not call `pause_reading` inside `connection_made`, because uvloop
@@ -53,7 +53,7 @@ class Link(Protocol):
         """Stop delivering data until `resume_reading` is called. A disconnect may go unnoticed while paused."""
 
     def resume_reading(self) -> None:
-        """Resume delivering data to the receiver."""
+        """Resume passing incoming data to the connection's asyncio protocol after `pause_reading`."""
 
     def get_write_buffer_size(self) -> int:
         """Return the number of queued bytes not yet passed to the operating system, or to the peer for ``mem://``."""
@@ -108,7 +108,7 @@ class Transport(Protocol):
         ...
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """Start accepting connections on an endpoint, creating a receiver for each one.
+        """Start accepting connections on an endpoint, creating an asyncio protocol instance to handle each one.
 
         Raises:
             OSError: If the address cannot be bound. ``errno`` is the operating system's error number.

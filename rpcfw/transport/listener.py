@@ -10,7 +10,7 @@ from rpcfw.transport.acceptor import Acceptor
 
 
 class SocketListener:
-    """A listener that owns one acceptor for each address that the endpoint's host name resolves to."""
+    """Accepts connections for an endpoint, with one listening socket for each address that its host resolves to."""
 
     def __init__(
         self,

@@ -84,7 +84,7 @@ class MemoryListener:
         self._closed = asyncio.Event()
 
     def accept(self, link: MemoryLink) -> None:
-        """Create the receiver for a new link. If that fails, the client sees a connection reset."""
+        """Accept an in-memory connection by creating its asyncio protocol. If that fails, the connection is reset."""
         try:
             link.open(self._receiver)
         except Exception as error:
@@ -102,12 +102,12 @@ class MemoryListener:
 
 
 class MemoryLink(asyncio.Transport):
-    """One end of an in-memory link. Its inbox of received data doubles as the peer's write buffer."""
+    """One end of an in-memory connection. Data that it has not yet read counts as the other end's write buffer."""
 
     _peer: MemoryLink
 
     def __init__(self, loop: asyncio.AbstractEventLoop, endpoint: Endpoint, context: Context) -> None:
-        """Create one end of a link. Its receiver runs in `context`, isolated from the peer's context variables."""
+        """Create one end of a connection. Its protocol callbacks run in `context`, separate from the other end's."""
         super().__init__({"peername": endpoint.address, "sockname": endpoint.address})
         self.context = context
         self._loop = loop
@@ -127,7 +127,7 @@ class MemoryLink(asyncio.Transport):
         self._peer, peer._peer = peer, self
 
     def open(self, receiver: ReceiverFactory) -> None:
-        """Create the receiver and call its `connection_made`."""
+        """Create the asyncio protocol that handles this connection, and call its `connection_made`."""
         self._receiver = receiver()
         self._receiver.connection_made(self)
 
@@ -169,7 +169,7 @@ class MemoryLink(asyncio.Transport):
             self._notify(self._receiver.pause_writing)
 
     def _drained(self) -> None:
-        """Resume writing or finish closing after the peer has read data. Runs in the peer's context."""
+        """Resume paused writes, or complete a pending close, now that the other end has read some buffered data."""
         if self._writing_paused and self._peer._inbox_bytes <= self._low and not self._closing:
             self._writing_paused = False
             if self._receiver is not None:
@@ -186,11 +186,11 @@ class MemoryLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- reading
 
     def pause_reading(self) -> None:
-        """Stop delivering data."""
+        """Stop passing incoming data to the connection's protocol until `resume_reading` is called."""
         self._reading_paused = True
 
     def resume_reading(self) -> None:
-        """Resume delivering data."""
+        """Resume passing incoming data to the connection's protocol after `pause_reading`."""
         self._reading_paused = False
         self._wake()
 
@@ -232,7 +232,7 @@ class MemoryLink(asyncio.Transport):
         self._wake()
 
     def _fill(self, buffer: memoryview, limit: int) -> int:
-        """Move data from the inbox into the buffer. Returns the number of bytes."""
+        """Move received, unread bytes into the protocol's read buffer, and return how many were moved."""
         room = min(buffer.nbytes, limit)
         filled = 0
         while self._inbox and filled < room:
@@ -274,7 +274,7 @@ class MemoryLink(asyncio.Transport):
         self._break(None)
 
     def fail(self, error: Exception, message: str) -> None:
-        """Report a receiver's exception to the event loop, as asyncio does, and abort the link."""
+        """Report an exception from a protocol callback to the event loop, and abort the connection."""
         self._report(error, message)
         self._break(error)
 

@@ -31,7 +31,7 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
 
 
 class _FirstConnection(asyncio.BufferedProtocol):
-    """A protocol that passes the first successful connection to the receiver and closes any later connections."""
+    """An asyncio protocol shared by parallel connection attempts. It keeps the first to succeed and aborts the rest."""
 
     def __init__(self, receiver: asyncio.BufferedProtocol) -> None:
         self._receiver = receiver

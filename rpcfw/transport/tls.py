@@ -112,7 +112,7 @@ class TlsTransport:
         return await sockets.listen(dataclasses.replace(endpoint, labels=MappingProxyType(public)), receiver)
 
     def _trust_check(self, verify_code: int) -> str | None:
-        """Return the suggested fix for an untrusted issuer, or None for other verification errors."""
+        """Return advice on configuring a CA if certificate verification failed on an untrusted issuer, or else None."""
         if verify_code not in _UNTRUSTED:
             return None
         if self._config is not None:

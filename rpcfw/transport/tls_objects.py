@@ -39,7 +39,7 @@ class AlertingHandshake(TlsObject):
     _failure: ssl.SSLError | None = None
 
     def do_handshake(self) -> None:
-        """Continue the handshake."""
+        """Advance the TLS handshake. If it fails, let the event loop send the TLS alert before closing the socket."""
         if self._failure is not None:
             raise self._failure
         try:

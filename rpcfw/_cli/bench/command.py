@@ -102,7 +102,7 @@ async def _generate(
 
 
 async def _resolved(options: BenchOptions) -> BenchTarget:
-    """Look up the method and check the arguments."""
+    """Fetch the schema of the method to benchmark, validate the arguments against it, and return a `BenchTarget`."""
     async with TargetServers(options.access, tells=not options.as_json) as servers:
         service, name = await servers.split(options.method)
         schema = await _schema(servers, service, options.interface)

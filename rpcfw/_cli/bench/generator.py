@@ -83,7 +83,7 @@ def interface_of(name: str) -> tuple[type, ServiceSpec]:
 
 
 def typed_arguments(method: MethodSpec, given: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Convert arguments to the interface's types. Raises CommandError if an argument is invalid."""
+    """Convert call arguments to the Python types that the method declares. Raises CommandError if one is invalid."""
     fields = [(parameter.name, parameter.type, parameter.default) for parameter in method.parameters]
     plan = plan_of_arguments(f"{method.name}_arguments", fields, REQUIRED)
     data = encode_value(dict(given))
@@ -126,7 +126,7 @@ class Generator:
         await self._client.close()
 
     async def warm_up(self, seconds: float) -> None:
-        """Make warm-up calls for `seconds` without recording them, then cancel any that are still in progress.
+        """Call the method for `seconds` without recording results, then cancel any calls still in progress.
 
         Raises RpcError if the server rejects the call.
         """

@@ -127,6 +127,6 @@ class Histogram:
 
 
 def _edge(number: int) -> float:
-    """Return the lower bound of a bucket."""
+    """Return the smallest value that falls into the histogram bucket with the given index."""
     edge: float = struct.unpack("=d", struct.pack("=Q", number << _DROPPED_BITS))[0]
     return edge

@@ -29,7 +29,7 @@ _COARSE_S = 0.002
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """The number and timing of calls. A test ends after `seconds` or `calls`, whichever comes first.
+    """How many calls a load test makes, and how fast. It ends after `seconds` or `calls`, whichever comes first.
 
     Attributes:
         in_flight: Number of concurrent calls in a closed loop, or their upper limit in an open loop.
@@ -57,7 +57,7 @@ class Plan:
 
 
 class Clock(Protocol):
-    """A clock that is more precise than the event loop's."""
+    """The time source that a load test uses to schedule calls, with finer resolution than asyncio's timers."""
 
     def now(self) -> float:
         """Return monotonic time in seconds."""
@@ -146,7 +146,7 @@ class Load:
         self._cancel_running()
 
     def measure(self) -> Results:
-        """Return the results so far, after updating their elapsed times."""
+        """Update the load test's elapsed times, and return the results recorded so far."""
         self.results.elapsed_s = self._clock.now() - self._began
         self.results.cpu_s = time.process_time() - self._cpu_began_s
         return self.results
@@ -240,7 +240,7 @@ class Load:
 
 
 def share(plan: Plan, parts: int) -> list[Plan]:
-    """Split a load test plan among several processes."""
+    """Divide a load test's calls into one smaller `Plan` for each load generator process."""
     return [
         dataclasses.replace(
             plan,

@@ -129,7 +129,7 @@ class BenchReport:
         return "\n".join(map(as_line, (f"{self._path} at {shown(self.target.url)}", ", ".join(parts))))
 
     def _facts(self) -> list[tuple[str, str, str]]:
-        """Return the summary rows, each with a name, a value and a note."""
+        """Return the rows of the benchmark's summary table, each with a label, a value and a comment."""
         results = self.results
         facts = [("calls", f"{results.calls:,}", "interrupted by Ctrl-C" if self.interrupted else "")]
         if results.failed:

@@ -138,9 +138,9 @@ async def _print_reply(stub: GenericStub, method: Schema, arguments: dict[str, A
 
 
 def _input_of(stream: Schema, pairs: Sequence[str], *, raw: bool) -> tuple[ItemInput | None, list[str]]:
-    """Separate the request stream's ``name=@FILE`` argument from the others.
+    """Extract the ``name=@FILE`` argument that names the file to stream to the server.
 
-    The returned input is None if the stream should be read from stdin.
+    Returns a reader for that file, or None if the stream comes from stdin, along with the remaining arguments.
     """
     given = [pair for pair in pairs if pair.partition("=")[0].strip() == stream["name"]]
     if len(given) != 1 or not given[0].partition("=")[2].startswith("@"):

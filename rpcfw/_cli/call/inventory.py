@@ -205,12 +205,12 @@ class LiveInventory:
 
     @property
     def problem(self) -> str:
-        """The reason why the list may be out of date, or an empty string."""
+        """The error message that explains why the list of servers may be out of date, or an empty string."""
         return self._problem or self._registry.problem
 
     @property
     def silent(self) -> bool:
-        """True until the registry first responds. Until then, an empty list does not mean that there are no servers."""
+        """Whether the registry has yet to respond, in which case the list of servers may be incomplete."""
         unheard = [name for name in self._names if name not in self._listed]
         return bool(unheard) if self._names else bool(self._problem and not self._listed)
 
@@ -295,7 +295,7 @@ class LiveInventory:
 
 
 def _changed(before: ServerState, after: ServerState) -> bool:
-    """Return whether a change should be shown immediately instead of at the next poll."""
+    """Return whether a server's reachability, shutdown state or health differs between two status checks."""
     flags = [(bool(a.reason), a.load.get("draining"), a.load.get("unhealthy")) for a in (before, after)]
     return flags[0] != flags[1]
 
@@ -307,7 +307,7 @@ def in_order(registrations: Any) -> list[Registration]:
 
 
 def entry_of(registration: Registration, state: ServerState | None) -> Entry:
-    """Build an `Entry` from a registration and its server's state. The state is None until the server responds."""
+    """Combine a registry record with its server's status, which is None until the server has responded."""
     if state is None:
         return Entry(registration, reason="not asked yet")
     if state.reason:

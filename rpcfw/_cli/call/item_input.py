@@ -28,7 +28,7 @@ Read = Callable[[int], bytes]
 
 
 class ItemInput:
-    """The source of a request stream's items.
+    """Reads the items that `rpcfw call` streams to the server, from stdin or a file.
 
     Args:
         name: ``stdin`` or the file's path, for error messages.
@@ -43,21 +43,24 @@ class ItemInput:
 
     @classmethod
     def of_stdin(cls, *, raw: bool) -> ItemInput:
-        """Create an input that reads from stdin."""
+        """Create a reader that takes the items of a streaming request from stdin."""
         # Bypass the buffer. Otherwise the interpreter would block on its lock at exit until the terminal sends input.
         source: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
         return cls("stdin", lambda: contextlib.nullcontext(source), raw=raw)
 
     @classmethod
     def of_file(cls, path: str, *, raw: bool) -> ItemInput:
-        """Create an input that reads a file or named pipe. Raises ValueProblem if the path does not exist."""
+        """Create a reader that takes the items of a streaming request from a file or named pipe.
+
+        Raises ValueProblem if the path does not exist.
+        """
         file = Path(path).expanduser()
         if not file.exists() or file.is_dir():
             raise ValueProblem(f"@{path}: no such file; @ must be followed by a file path")
         return cls(path, lambda: io.FileIO(file), raw=raw)
 
     def items(self, reader: ValueReader, schema: Schema) -> AsyncIterator[Any]:
-        """Return an iterator over the items in wire form. Invalid input raises CommandError with the line number."""
+        """Iterate over the parsed items to send. An invalid line raises CommandError with its line number."""
         if self._name == "stdin" and sys.stdin.isatty():
             form = "line of text" if _is_text(schema) else "JSON value per line"
             say(f"reading items from this terminal, one {form}; end with Ctrl-D")
@@ -125,7 +128,7 @@ class ItemInput:
             yield number, line
 
     async def _read(self, parts_of: Callable[[Read], Iterator[Any]]) -> AsyncIterator[Any]:
-        """Yield parts of the input as they arrive.
+        """Yield chunks of data from the file or stdin as they become available.
 
         Reading happens in a thread, which is the only approach that works for files, pipes and terminals.
         """

@@ -80,7 +80,10 @@ def watch_on(access: Access, names: Sequence[str], *, as_json: bool, timeout_s: 
 
 
 async def _registry_at(access: Access, timeout_s: float) -> Registry:
-    """Open the registry at the URL. For a server URL, return a static registry of that server's services."""
+    """Connect to the service registry at a URL.
+
+    If the URL points to an ordinary server, return an in-memory registry that lists only that server's services.
+    """
     if not access.url.startswith(tuple(f"{scheme}://" for scheme in SCHEMES)):
         return opened(access.url)
     async with TargetServers(access, timeout_s) as servers:
@@ -147,7 +150,7 @@ def _footer(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
 
 
 def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
-    """Return the headers and rows, with as many columns as fit in the terminal."""
+    """Return the headers and rows of the `rpcfw services` table, with as many columns as fit in the terminal."""
     columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
     note = min(_NOTE_WIDTH, max(map(len, columns[-1])))
@@ -196,7 +199,7 @@ def _nothing(url: str, names: Sequence[str]) -> str:
 
 
 def _named(error: RpcError, url: str) -> Exception:
-    """Add a hint to the error if the registry does not support listing its services."""
+    """Turn a registry's UNIMPLEMENTED error into one that asks for service names. Return other errors unchanged."""
     if error.code is not Code.UNIMPLEMENTED:
         return error
     return CommandError(

@@ -36,7 +36,7 @@ LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "p
 
 
 class Opened(NamedTuple):
-    """The server or services that a `rpcfw run` target resolves to.
+    """The application that `rpcfw run` has loaded and is ready to serve.
 
     Attributes:
         served: A server, or the service objects from which to create a server.
@@ -48,7 +48,7 @@ class Opened(NamedTuple):
 
 
 def load(target: str) -> Any:
-    """Import a target's module and return the object that the target refers to.
+    """Import and return the object named on the `rpcfw run` command line, such as ``shop.server:Shop``.
 
     Without ``:name``, this returns the module's server, or its service classes if it has no server. The current
     directory stays on `sys.path`. Use `opened` to call or instantiate the result.
@@ -60,7 +60,7 @@ def load(target: str) -> Any:
 
 
 def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsyncContextManager[Opened]:
-    """Import a target with `load`, and return a context manager that yields the server or services to run.
+    """Import the user's application, and return a context manager that yields its server or services.
 
     Prints a warning if the module defines middleware that the served object does not use.
     """
@@ -101,7 +101,7 @@ def _thing_in(module: ModuleType, target: str) -> Any:
 
 @contextlib.asynccontextmanager
 async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_S) -> AsyncIterator[Opened]:
-    """Resolve a loaded object to a server or a list of services, and open its resources.
+    """Turn an imported class, instance or factory into a server or a list of services, and run its startup code.
 
     Services that are async context managers are entered. This step is skipped if an async function returned the
     services or their server has a lifespan, because the user's code may have entered them already.

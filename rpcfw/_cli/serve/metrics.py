@@ -71,7 +71,7 @@ def observe(server: rpcfw.Server) -> None:
 
 @contextlib.contextmanager
 def sockets() -> Iterator[Path]:
-    """Create a private temporary directory for the worker sockets."""
+    """Create a private temporary directory for the Unix sockets on which worker processes expose their metrics."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-") as folder:
         yield Path(folder)
 

@@ -42,7 +42,7 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
 def dropped_settings(
     module: ModuleType, kinds: Sequence[str] = ("middleware", "observers", "lifespan")
 ) -> str:
-    """Find middleware, observers or a lifespan that would be lost by serving only the module's classes.
+    """Search a module's source for server settings, such as middleware, that `rpcfw run` would not pick up.
 
     Args:
         module: The imported module.
@@ -94,7 +94,7 @@ def _makes_server(called: ast.expr, module: ModuleType) -> bool:
 
 
 def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
-    """Return the call's keyword arguments that are listed in `kinds`, including those passed as ``**OPTIONS``."""
+    """Return the keyword arguments named in `kinds` that an AST call node passes, directly or via ``**OPTIONS``."""
     given: dict[str, ast.expr] = {}
     for keyword in call.keywords:
         value = keyword.value

@@ -17,7 +17,7 @@ from rpcfw.probes import Check, ServerChecks, probe_pages
 
 
 class ProbeThread:
-    """A context manager that serves health probes from a thread.
+    """A context manager that answers HTTP liveness and readiness requests from a background thread.
 
     Outside the `checking` context, the process is reported as alive but not ready.
 
@@ -50,7 +50,10 @@ class ProbeThread:
 
     @contextlib.contextmanager
     def checking(self, checks: ServerChecks) -> Iterator[None]:
-        """Answer probes by running `checks` on the current event loop. Probes time out while the loop is blocked."""
+        """Answer HTTP health requests by running `checks` on the current event loop.
+
+        The requests time out while the loop is blocked.
+        """
         with checks.measuring_lag():
             self._serving = checks, asyncio.get_running_loop()
             try:

@@ -50,7 +50,7 @@ class RegistrationOptions:
 
 
 class Registrations:
-    """An async context manager for a server's registrations and probes.
+    """An async context manager that lists a server in service registries and serves its HTTP health checks.
 
     Enter it before the server starts and exit it after the server stops. Registrations last from the call to `register`
     until the server starts to drain.
@@ -82,7 +82,7 @@ class Registrations:
             raise CommandError(str(error)) from error
 
     def check(self, listen: Sequence[str]) -> None:
-        """Check that the endpoints can be registered. Call this before listening on them.
+        """Check that the server's addresses can be published to the service registries. Call this before listening.
 
         Raises:
             CommandError: If clients could not connect to the endpoints, or a registry is read-only.

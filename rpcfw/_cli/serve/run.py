@@ -179,7 +179,7 @@ async def serve_opened(
     claim: ClaimPorts | None = None,
     probes: ProbeThread | None = None,
 ) -> None:
-    """Open the application's resources and run its server until shutdown is complete."""
+    """Run the application's startup code, then serve requests until the server has shut down."""
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)
@@ -244,4 +244,4 @@ def _announce(server: rpcfw.Server) -> str:
 
 
 def ignore(line: str) -> None:
-    """Do nothing."""
+    """Do nothing. Used in place of a callback that is not needed."""

@@ -49,7 +49,7 @@ def tls_options(listen: Sequence[str]) -> str:
 
 
 def _login_options(middleware: Iterable[Any]) -> str:
-    """Return the token option if the server uses token authentication.
+    """Return the command line option that passes a bearer token, if the server uses token authentication.
 
     The option is required even for public methods, because the command line client fetches the schema first.
     """

@@ -82,11 +82,11 @@ class Shutdown:
 
     @property
     def is_asked(self) -> bool:
-        """Whether a stop has been requested."""
+        """Whether the process has been asked to shut down, for example by SIGTERM or Ctrl-C."""
         return self._asked_at is not None
 
     def begin(self) -> None:
-        """Handle future stop requests by cancelling the current task, so that the task can close its resources.
+        """Make later shutdown requests, such as SIGTERM, cancel the current task so that it can clean up.
 
         Before this is called, a stop request exits the process.
         """
@@ -95,21 +95,21 @@ class Shutdown:
         self._signals.take_over()
 
     def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
-        """Handle future stop requests by shutting down `server` gracefully.
+        """Make later shutdown requests, such as SIGTERM, stop `server` gracefully.
 
-        If `has_lifespan` is true, the lifespan is closed even on a forced exit.
+        If `has_lifespan` is true, the application's cleanup code runs even on a forced exit.
         """
         with self._asking:
             self._server, self._has_lifespan = server, has_lifespan
         self._signals.take_over()
 
     def patience_s(self) -> float:
-        """Return the timeout for closing resources: the remaining grace period, but at least `PATIENCE_S`."""
+        """Return the seconds allowed for cleanup: the rest of the shutdown grace period, but at least `PATIENCE_S`."""
         left_s = 0.0 if self._ends_at is None or self._code else self._ends_at - monotonic()
         return max(left_s, PATIENCE_S)
 
     async def finished(self) -> None:
-        """If the server is draining, wait until it has finished."""
+        """Wait for the server's graceful shutdown to finish, if one is in progress."""
         await asyncio.gather(*self._ending)
 
     def end(self, code: int = 0) -> None:
@@ -139,7 +139,7 @@ class Shutdown:
             self.end_soon(128 + number)
 
     def drain(self, reason: str, grace_s: float | None = None) -> None:
-        """Start draining, optionally with a shorter grace period. Does nothing if the server is already draining."""
+        """Start the server's graceful shutdown, optionally with a shorter timeout, unless it has already started."""
         with self._asking:
             if self._asked_at is not None:
                 return
@@ -165,7 +165,7 @@ class Shutdown:
         self._on_loop(self._run, server.drain, grace_s)
 
     def end_soon(self, code: int) -> None:
-        """Exit with `code` after briefly waiting for the lifespan to close. A second call exits immediately."""
+        """Give the application's cleanup code a moment to run, then exit with `code`. A second call exits at once."""
         if self._code or self._is_closed or not self._has_lifespan or self._server is None:
             end_now(code)
         self._code = code

@@ -24,7 +24,7 @@ SAME_REQUEST_S = 1.0
 
 
 def asks_again(number: signal.Signals, since_first_s: float) -> bool:
-    """Return whether a signal is a new request to exit immediately, rather than a duplicate of the first.
+    """Return whether a repeated SIGTERM or SIGINT is a deliberate request to force an exit, or just a duplicate.
 
     systemd signals every process of a service, and wrappers such as `uv run` forward signals, so one request may arrive
     twice. A second Ctrl-C always counts as a new request.
@@ -34,7 +34,7 @@ def asks_again(number: signal.Signals, since_first_s: float) -> bool:
 
 @contextlib.contextmanager
 def blocked() -> Iterator[None]:
-    """Block stop signals while starting a child process that uses `SignalListener`.
+    """Block SIGTERM and SIGINT while starting a child process that uses `SignalListener`.
 
     The signals stay pending until the child is ready to handle them.
     """

@@ -62,7 +62,7 @@ class SourceWatch:
         self._seen.update(_found_in(new))
 
     async def run(self, on_change: Callable[[Sequence[str]], None]) -> None:
-        """Poll until cancelled. `on_change` is called with the names of the changed files."""
+        """Check the source files for changes until cancelled, calling `on_change` with the changed file names."""
         while True:
             names = await self.changed()
             self.changes += 1
@@ -71,7 +71,7 @@ class SourceWatch:
             self._next = asyncio.Event()
 
     async def next_change(self, ending: asyncio.Event) -> None:
-        """Wait until `run` detects a change or `ending` is set."""
+        """Wait until a watched source file changes, or `ending` is set."""
         either = [asyncio.ensure_future(event.wait()) for event in (self._next, ending)]
         try:
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -80,7 +80,7 @@ class SourceWatch:
                 waiting.cancel()
 
     async def changed(self) -> list[str]:
-        """Wait until files have changed and no further changes occur. Return the names of the changed files."""
+        """Wait until source files have been modified and the edits have stopped, then return the file names."""
         while True:
             await asyncio.sleep(POLL_S)
             found = dict(_found_in(self.folders))

@@ -154,7 +154,7 @@ class Supervisor:
         return self._code
 
     async def _register(self, registrations: Registrations) -> None:
-        """Register once all workers are serving, and shut down if a registry rejects the registration."""
+        """Add the server to the service registries once all workers are ready. Shut down if a registry refuses it."""
         await self._all_serve.wait()
         try:
             await registrations.register()
@@ -253,7 +253,7 @@ class Supervisor:
         return True
 
     def _give_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
-        """Reserve the ports that a worker requests. The first request applies to all workers."""
+        """Reserve the ports that a worker asks to listen on. All workers share the ports from the first request."""
         if not self._options.listen:
             try:
                 self.reserve(request.listen)
@@ -307,7 +307,7 @@ class Supervisor:
         return True
 
     def _fail(self, error: Exception) -> None:
-        """Record an error and start the shutdown. `run` raises the error afterwards."""
+        """Save a fatal error and begin stopping the workers. `run` raises the error once they have stopped."""
         if self._failure is None:
             self._failure = error
         self._stop(self._grace_s)
@@ -356,7 +356,10 @@ class Supervisor:
             worker.order(Order(drain_s=grace_s))
 
     def _check_exit(self, worker: WorkerProcess, code: int) -> None:
-        """Check a worker's exit code during shutdown. Termination by the stop signal is normal during startup."""
+        """Check whether a worker exited cleanly at shutdown.
+
+        Being killed by the stop signal while starting is allowed.
+        """
         if code not in (0, -signal.SIGTERM) and not self._code:
             say(f"{worker} {exit_reason(code)} while draining")
             self._code = Exit.FAILED

@@ -87,7 +87,7 @@ async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str) 
 
 
 def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdown: Shutdown) -> None:
-    """Handle the supervisor's listen, drain and exit commands. Shut down gracefully if the supervisor dies."""
+    """Carry out the parent process's commands to listen, shut down or exit. Shut down gracefully if the parent dies."""
     # If the supervisor died before it had read everything, the link is reset instead of closed.
     with contextlib.suppress(OSError), link.makefile("rb") as lines:
         for line in lines:

@@ -50,7 +50,7 @@ class WorkerGroup:
 
     @property
     def is_serving(self) -> bool:
-        """Whether any worker is serving, including hung workers."""
+        """Whether at least one worker process is serving, even if its event loop is currently blocked."""
         return bool(self._statuses)
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
@@ -78,11 +78,11 @@ class WorkerGroup:
         self._update_health()
 
     def before_drain(self, leave: Callable[[], Awaitable[None]]) -> None:
-        """Register a function to call when the drain starts."""
+        """Register a callback to run when the workers' graceful shutdown begins."""
         self._before_drain.append(leave)
 
     async def leave_registries(self, patience_s: float) -> None:
-        """Run the `before_drain` callbacks with a timeout."""
+        """Run the shutdown callbacks that remove the server from service registries, with a timeout."""
         outcomes: list[BaseException | None] = []
         try:
             async with asyncio.timeout(min(patience_s, PARTING_S)):

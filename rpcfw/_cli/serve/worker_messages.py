@@ -14,19 +14,19 @@ HEARTBEAT_S = 1.0
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Message:
     def to_line(self) -> bytes:
-        """Encode the message."""
+        """Encode this message as one line of JSON, to send between a worker process and its supervisor."""
         return f"{json.dumps(dataclasses.asdict(self))}\n".encode()
 
     @classmethod
     def from_line(cls, line: bytes) -> Self:
-        """Decode a message."""
+        """Decode a line of JSON sent between a worker process and its supervisor."""
         fields: dict[str, Any] = json.loads(line)
         return cls(**fields)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PortRequest(_Message):
-    """A worker's request to reserve its server's endpoints, sent if ``--listen`` was not given.
+    """A worker's request that the supervisor reserve ports for it to listen on. Sent if ``--listen`` is not given.
 
     The supervisor replies with an `Order` that contains the reserved ports.
     """
@@ -74,7 +74,7 @@ class Order(_Message):
 
 
 def message_of(line: bytes) -> PortRequest | Sources | WorkerStatus:
-    """Decode a message from a worker."""
+    """Parse a line of JSON from a worker process into the matching message class."""
     for kind, field in ((PortRequest, b'{"listen"'), (Sources, b'{"files"')):
         if line.startswith(field):
             return kind.from_line(line)

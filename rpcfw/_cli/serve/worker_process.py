@@ -48,7 +48,7 @@ class WorkerProcess:
         return cls(number, process, ours)
 
     async def line(self) -> bytes | None:
-        """Return the next line from the worker, or None if it has exited."""
+        """Read the next line from the worker's control socket, or return None if the worker has exited."""
         loop = asyncio.get_running_loop()
         while b"\n" not in self._rest:
             with contextlib.suppress(ConnectionError):
@@ -61,7 +61,7 @@ class WorkerProcess:
         return line
 
     def order(self, order: Order) -> None:
-        """Send a command to the worker over the control socket, which other programs cannot use, unlike signals."""
+        """Send a command to the worker process. A private socket is used because any program could send a signal."""
         with contextlib.suppress(OSError):  # the worker has ended
             self._link.send(order.to_line())
 
