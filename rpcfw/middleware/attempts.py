@@ -143,7 +143,7 @@ class Attempts:
         return wait_s
 
     def next_call(self) -> Call:
-        """Start the next attempt and return the call to send."""
+        """Record the start time of the next retry, and return the `Call` to send."""
         self._began = self._loop.time()
         return self._call
 
@@ -187,7 +187,10 @@ class Attempts:
         return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
 
     def _is_deduplicated(self, error: RpcError) -> bool:
-        """Return whether the server can deduplicate this call. If it can, pin further attempts to that server."""
+        """Return whether the server can recognize a retry by its idempotency key, and so will not run it twice.
+
+        If it can, all further attempts are routed to that server.
+        """
         call = self._call
         if error.executed is not None or call.method.kind is not CallKind.UNARY:
             return False
@@ -243,7 +246,7 @@ class Attempts:
         self._mark_tried(error)
 
     def _use_route(self, route: CallRoute, redirects: int) -> None:
-        """Replace the call's `CallRoute`, keeping its notes and its record of the nodes that were already tried."""
+        """Replace the `CallRoute` that selects the call's server, keeping its log and the nodes already tried."""
         before, route.redirects = self._call.route, redirects
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every

@@ -152,7 +152,7 @@ class Hedge:
 
 
 class _HedgedCall(Race):
-    """The concurrent attempts of a hedged call. Each additional attempt takes a token from the budget."""
+    """The concurrent attempts of one call made by `Hedge`. Each extra attempt counts against the retry budget."""
 
     __slots__ = ("_delay_s", "_hedge", "_is_explained", "_left")
 
@@ -174,7 +174,7 @@ class _HedgedCall(Race):
         super().close()
 
     def start_next(self, now: float) -> None:
-        """Start another attempt if the budget allows it."""
+        """Send another attempt of the slow call, unless the retry budget is used up."""
         if not self._hedge.budget.withdraw(now):
             self._note(now, "no second attempt: the budget is used up")
             return
@@ -210,7 +210,7 @@ class _HedgeTimer:
         self._is_reading = False
 
     def add(self, race: _HedgedCall, due: float) -> None:
-        """Schedule `race.start_next()` for the time `due`."""
+        """Schedule the next attempt of a hedged call to start at the time `due`."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._dues.clear()

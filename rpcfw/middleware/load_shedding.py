@@ -79,7 +79,7 @@ Shed = LoadShedding  # the older name
 
 
 class _Expectation:
-    """Tracks a method's recent call durations and when to let the next probe call through."""
+    """Tracks a method's recent call durations, and when to next admit a call to test whether it has become faster."""
 
     __slots__ = ("_passed_at", "_refused", "durations")
 

@@ -18,7 +18,7 @@ Metadata = dict[str, str | bytes]
 
 
 class Race:
-    """A set of concurrent attempts of one call.
+    """Runs several attempts of one call concurrently, and uses the first result or final error.
 
     The first attempt runs in the caller's task, and each additional attempt runs in its own task. If an additional
     attempt wins, the caller's task is cancelled and then uncancelled, as `asyncio.timeout` does.
@@ -57,7 +57,7 @@ class Race:
         self._metadata: Metadata | None = None  # the winner's reply metadata
 
     def add_attempt(self) -> None:
-        """Start an additional attempt."""
+        """Send the call again in a new task, while the earlier attempts keep running."""
         call, metadata = self.call, None
         if call.reply_metadata is not None:  # only the winner's reply metadata reaches the caller
             metadata = Metadata()
@@ -69,7 +69,7 @@ class Race:
         task.add_done_callback(self._ending.discard)
 
     async def run(self) -> Any:
-        """Run the first attempt, then return the winning result or raise the winning error."""
+        """Send the first attempt, then return the result or raise the error of whichever attempt ends the call."""
         try:
             result = await self.handler(self.call)
         except BaseException as error:
@@ -98,10 +98,10 @@ class Race:
         self.won = self._answer = None  # break the reference cycle through the errors' tracebacks
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
-        """Handle a failed attempt that does not end the race. Subclasses may override this."""
+        """Called when one attempt fails with an error that is not final. Subclasses may override this."""
 
     async def _wait_for_others(self, error: Exception) -> bool:
-        """Wait for the remaining attempts after the first has failed, and return whether one of them won."""
+        """Wait for the other attempts after the first fails, and return whether one got a result or final error."""
         if not self.running and self._answer is None:
             return False
         if isinstance(error, RpcError):
@@ -134,7 +134,7 @@ class Race:
 
 
 def with_route(call: Call) -> Call | None:
-    """Return the call with a `CallRoute` that all of its attempts share.
+    """Return the call with a shared `CallRoute`, so that its concurrent attempts go to different nodes.
 
     Returns `None` if the call is a broadcast or is pinned to a node.
     """

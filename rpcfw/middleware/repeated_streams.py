@@ -21,12 +21,12 @@ class MoreAttempts(Protocol):
         ...
 
     def next_call(self) -> Call:
-        """Start the next attempt and return the call to send."""
+        """Begin the next retry and return the `Call` to send."""
         ...
 
 
 class RepeatedReply:
-    """An iterator over reply batches that retries the call until the first batch arrives."""
+    """An async iterator over the batches of a streaming reply. Retries the call if it fails before the first batch."""
 
     __slots__ = ("_attempts", "_batches", "_call", "_delivered", "_handler", "_items", "cancel_safe")
 
@@ -79,7 +79,7 @@ class RepeatableSource:
 
     @property
     def begun(self) -> bool:
-        """Whether iteration has started."""
+        """Whether reading of the request stream has started, after which the call cannot be retried."""
         return self._iterator is not None
 
     def __aiter__(self) -> AsyncIterator[Any]:
@@ -91,7 +91,10 @@ class RepeatableSource:
 
 
 def with_source(call: Call) -> tuple[Call, RepeatableSource | None]:
-    """Wrap the call's request stream in a `RepeatableSource`. An invalid stream is left as is and rejected later."""
+    """Wrap the call's request stream to track whether it has been read, and return the new call and the wrapper.
+
+    If the stream argument is not an async iterable, the call is returned unchanged and the wrapper is `None`.
+    """
     index = next(number for number, parameter in enumerate(call.method.parameters) if parameter.is_stream)
     if not hasattr(call.arguments[index], "__aiter__"):
         return call, None

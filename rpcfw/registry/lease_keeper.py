@@ -42,12 +42,12 @@ class LeaseStore(Protocol):
         ...
 
     async def end(self) -> None:
-        """Release any remaining resources in the store after all registrations have been removed."""
+        """Clean up after all registrations have been removed, for example by revoking a shared lease."""
         ...
 
 
 class _Block:
-    """An active `register()` context. The `known` future completes once the registration is stored."""
+    """The state of one `async with register()` block. The `known` future completes once the registration is stored."""
 
     __slots__ = ("known", "registration")
 
@@ -57,7 +57,7 @@ class _Block:
 
 
 class LeaseKeeper:
-    """Maintains a process's registrations in one store.
+    """Writes this process's registrations to a store such as etcd or Redis, and keeps renewing their leases.
 
     Args:
         store: The store that holds the registrations.
@@ -153,7 +153,7 @@ class LeaseKeeper:
         return stack[-1] if stack else None
 
     def _drop(self, block: _Block) -> bool:
-        """Stop tracking a `register()` block, and return whether the store needs to be updated as a result."""
+        """Stop tracking a `register()` block, and return whether its registration must be removed or replaced."""
         key = block.registration.key
         stack = self._held.get(key, [])
         if block not in stack:
@@ -229,7 +229,7 @@ class LeaseKeeper:
                 await self._changed.wait()
 
     async def _reconcile(self) -> None:
-        """Renew the leases if they are due, then apply all pending changes to the store."""
+        """Renew the leases if they are due, then write new registrations to the store and delete withdrawn ones."""
         now = asyncio.get_running_loop().time()
         if self._renewal_requested:
             self._renewal_requested, self._renew_at = False, now

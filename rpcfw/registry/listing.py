@@ -67,7 +67,7 @@ class Listing:
 
     @property
     def names_all(self) -> bool:
-        """Whether `services()` is complete, meaning that there is no wildcard entry."""
+        """Whether `services()` lists every service. This is `False` if a `"*"` entry matches arbitrary names."""
         return ANY not in self._of
 
 

@@ -29,7 +29,10 @@ class ListingFileError(Exception):
 
 
 def read_listing(path: str, data: bytes) -> Listing:
-    """Parse a file's content according to the extension of `path`, or raise `ListingFileError`."""
+    """Parse the TOML or JSON content of a service discovery file, or raise `ListingFileError`.
+
+    The extension of `path` determines the format.
+    """
     if len(data) > MAX_FILE_BYTES:
         raise ListingFileError(f"{path} is larger than {MAX_FILE_BYTES:,} bytes")
     try:

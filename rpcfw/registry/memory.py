@@ -80,7 +80,7 @@ class MemoryStore:
     # ------------------------------------------------------------------------------------ for registries
 
     def join(self, registry: MemoryRegistry) -> int:
-        """Subscribe a registry to changes, and return an ID to pass to `leave()`."""
+        """Subscribe a `MemoryRegistry` to changes in this store, and return a subscription ID to pass to `leave()`."""
         number = self._next()
         self._registries[number] = registry
         registry.problem = self._stopped
@@ -104,9 +104,9 @@ class MemoryStore:
             self._notify(registration.service)
 
     def renew(self, registration: Registration, owner: object) -> None:
-        """Renew a lease, or restore the registration if it was lost.
+        """Renew a registration's lease, or store the registration again if it was lost.
 
-        Does nothing if the store is stopped or another owner has taken the key.
+        Does nothing if the store is stopped or another `register()` call has replaced the entry.
         """
         if not self._is_reachable():
             return
@@ -117,7 +117,7 @@ class MemoryStore:
             self._start_lease(registration.key)
 
     def drop(self, registration: Registration, owner: object) -> None:
-        """Remove a registration, unless another owner has taken its key.
+        """Remove a registration, unless another `register()` call has replaced it.
 
         Does nothing if the store is stopped. In that case, the lease expires after the outage.
         """
@@ -140,7 +140,7 @@ class MemoryStore:
         return frozenset(self._by_service)
 
     def _is_reachable(self) -> bool:
-        """Return whether the store is running and the caller's simulated host, if any, is up."""
+        """Return whether the store is running and, in a simulation, the calling host is powered on."""
         host = getattr(asyncio.get_running_loop(), "host", None)
         return not self._stopped and not getattr(host, "dead", False)
 
@@ -148,7 +148,7 @@ class MemoryStore:
         raise RpcError(Code.UNAVAILABLE, self._stopped or "this simulated host is powered off")
 
     def _start_lease(self, key: str) -> None:
-        """Restart an entry's lease."""
+        """Restart the timer that removes a registration when its lease expires."""
         entry = self._entries[key]
         entry.cancel_timer()
         # In an empty context: in a simulation the timer then belongs to no host and survives their crashes.
@@ -171,7 +171,7 @@ class MemoryStore:
 
 @dataclasses.dataclass(slots=True)
 class _Entry:
-    """A stored registration.
+    """A registration in a `MemoryStore`, with its owner and its expiry timer.
 
     Attributes:
         registration: The registration.

@@ -121,7 +121,7 @@ class _Wire(msgspec.Struct):
 
 
 def public(endpoint: Endpoint) -> Endpoint:
-    """Return a copy of the endpoint without its TLS labels."""
+    """Return a copy of the endpoint without its TLS settings, so that it can be published in a registry."""
     if _TLS_LABELS.isdisjoint(endpoint.labels):
         return endpoint
     kept = {name: value for name, value in endpoint.labels.items() if name not in _TLS_LABELS}

@@ -30,7 +30,7 @@ _UNSPECIFIED = frozenset({"0.0.0.0", "::"})
 
 
 class StoreUnavailable(Exception):
-    """Raised when the store is unreachable or a request to it fails."""
+    """Raised when a registry backend, such as etcd or Redis, is unreachable or a request to it fails."""
 
 
 class Backoff:
@@ -52,7 +52,7 @@ class Backoff:
 
 
 class Problems:
-    """Tracks the current error message of several background tasks and reports the first error.
+    """Tracks the current error of each of a registry's background tasks, and passes the first error to a callback.
 
     Args:
         tell: Called whenever the first error changes, with an empty string if there are no errors left.
@@ -81,14 +81,14 @@ class Problems:
 
 
 class EntryReader:
-    """Parses the entries of a registry store. Each invalid entry is logged only once."""
+    """Parses the registrations stored in etcd or Redis. Each invalid entry is logged only once."""
 
     def __init__(self, store: str) -> None:
         self._store = store
         self._logged: set[str] = set()
 
     def read(self, service: str, key: str, value: bytes) -> Registration | None:
-        """Parse a stored entry. Return `None` if it is invalid or does not match the service and key."""
+        """Parse a stored registration. Return `None` if it is invalid or is stored under the wrong service or key."""
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
@@ -109,7 +109,7 @@ class EntryReader:
 
 
 def bytes_of(registration: Registration) -> bytes:
-    """Serialize a registration, or raise `ValueError` if readers would reject it."""
+    """Serialize a registration for storage, or raise `ValueError` if clients would reject it as invalid."""
     host = registration.endpoint.host
     if host in _UNSPECIFIED:
         raise ValueError(

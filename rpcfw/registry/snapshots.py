@@ -68,13 +68,16 @@ class SnapshotHub:
         self._notifier.notify(service)
 
     def publish_view(self, service: str, view: Iterable[Registration]) -> None:
-        """Publish a live view of a service's registrations. The view is copied only when a watcher needs a snapshot."""
+        """Publish a service's registrations as a collection that the caller may keep updating.
+
+        The collection is only copied when a watcher needs the current registrations.
+        """
         if not self.closed:
             self._views[service] = view
             self._notifier.notify(service)
 
     def known(self, service: str) -> frozenset[Registration] | None:
-        """Return the latest snapshot of a service, which may be empty, or `None` if none has been published."""
+        """Return the last published registrations of a service, or `None` if nothing has been published for it."""
         if service in self._views:
             self._known[service] = self._bounded(service, frozenset(self._views.pop(service)))
         return self._known.get(service)
@@ -92,7 +95,7 @@ class SnapshotHub:
         return service in self._watchers
 
     def forget(self, service: str) -> None:
-        """Discard a service's snapshot. Its next watcher waits for the next `publish()`."""
+        """Discard a service's cached registrations, so that new watchers wait for the next `publish()`."""
         self._known.pop(service, None)
         self._views.pop(service, None)
         self._too_many.discard(service)
@@ -107,7 +110,7 @@ class SnapshotHub:
     # ------------------------------------------------------------------------------------ for the watchers
 
     async def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """Yield the current snapshot as soon as there is one, and then each changed snapshot."""
+        """Yield a service's full set of registrations as soon as it is known, and again after each change."""
         if self.closed:
             return
         self._watchers[service] = self._watchers.get(service, 0) + 1

@@ -90,7 +90,7 @@ class StaticRegistry:
 
 
 def named(listing: Listing) -> frozenset[str]:
-    """Return the service names in a listing, or raise `RpcError` with `UNIMPLEMENTED` if it has a wildcard entry."""
+    """Return the names of the configured services. Raise `RpcError` with `UNIMPLEMENTED` if there is a `"*"` entry."""
     if not listing.names_all:
         raise RpcError(
             Code.UNIMPLEMENTED, "cannot list the services of wildcard endpoints; query a server directly"

@@ -88,7 +88,7 @@ class AccessLog(Observer):
         return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
 
     def skips(self) -> bool:
-        """Return whether the current incoming call is left out of the sample, and so is only logged if it fails.
+        """Return whether sampling excludes the current incoming call from the access log, unless the call fails.
 
         This method must be called in the handler's context.
         """
@@ -184,7 +184,7 @@ class AccessLog(Observer):
 
 
 class _Sampled(Observer):
-    """An observer that logs sampled calls and failed calls."""
+    """The observer that `AccessLog` uses when sampling. It logs all failed calls and a fraction of successful ones."""
 
     def __init__(self, log: AccessLog) -> None:
         self._log = log
@@ -195,7 +195,7 @@ class _Sampled(Observer):
         return call if self._log.skips() else None
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return whether the call is not sampled, in which case the compiled core only reports it on failure."""
+        """Return whether sampling excludes an incoming call, so that it is only reported if it fails."""
         return self._log.skips()
 
     def begin(self, seen: ObservedCall) -> Any:

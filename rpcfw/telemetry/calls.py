@@ -191,7 +191,7 @@ class CallMetrics(Observer):
         return counts
 
     def measure(self) -> Iterator[Measurement]:
-        """Yield the current metrics. This method is thread-safe."""
+        """Yield the current call counts, durations and traffic as `Measurement` objects. This method is thread-safe."""
         side = self.side.value
         methods = [(self._about(path), counts) for path, counts in list(self.methods.items())]
         own = ["rpc.system.name", "rpc.method"]

@@ -60,11 +60,11 @@ class Distribution:
 
     @property
     def count(self) -> int:
-        """The number of values."""
+        """The number of values recorded in the histogram."""
         return sum(self.buckets)
 
     def add(self, value: float) -> None:
-        """Add a value."""
+        """Record a value in the histogram."""
         self.buckets[bisect_left(self.bounds, value)] += 1
         self.total += value
 

@@ -15,7 +15,7 @@ from rpcfw.telemetry.measurement import Measurement, MetricKind, Point
 
 
 class Owners:
-    """Weak references to the servers and clients in this process."""
+    """Collects metrics about the state of servers and clients, which it tracks through weak references."""
 
     def __init__(self) -> None:
         self._servers: weakref.WeakSet[Server] = weakref.WeakSet()
@@ -31,7 +31,7 @@ class Owners:
             self._clients.append((weakref.ref(owner), owner.event_counts))
 
     def measure(self) -> Iterator[Measurement]:
-        """Yield the current metrics."""
+        """Yield the current metrics of all tracked servers and clients."""
         servers = list(self._servers)
         if servers:
             yield from _of_servers(servers)

@@ -84,7 +84,7 @@ class MetricsPage:
 
 
 def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
-    """Filter a metric's samples by `names`. Return `None` if no sample matches."""
+    """Return a copy of a Prometheus metric with only the samples selected by `names`, or `None` if none match."""
     samples = [sample for sample in metric.samples if metric.name in names or sample.name in names]
     if not samples:
         return None
@@ -100,5 +100,5 @@ class _Found(Collector):
         self._metrics = metrics
 
     def collect(self) -> Iterable[Metric]:
-        """Return the metrics."""
+        """Return the fixed list of Prometheus metrics that this collector wraps."""
         return self._metrics

@@ -95,7 +95,7 @@ class _Exported(Collector):
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all metrics."""
+        """Yield the stored metrics as Prometheus metric families."""
         for measurement in self._store.measure():
             yield family_of(measurement)
 

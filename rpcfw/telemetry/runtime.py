@@ -36,7 +36,7 @@ class LoopLag:
         self.loop.call_at(self._due_at, _on_timer, known)
 
     def measure(self) -> None:
-        """Record the timer's delay and schedule the next measurement."""
+        """Record how late the timer fired as the event loop lag, and schedule the next measurement."""
         self._lags.add(max(0.0, self.loop.time() - self._due_at))
         self._arm()
 
@@ -56,7 +56,7 @@ class PauseMeter:
         self._started = False
 
     def start(self) -> None:
-        """Start measuring."""
+        """Start timing garbage collection pauses."""
         if self._started:
             return
         self._started = True
@@ -84,7 +84,7 @@ def _forget(on_collection: Any) -> None:
 
 
 class Runtime:
-    """A collector for process metrics."""
+    """Collects process-wide metrics: event loop lag, task counts and garbage collection pauses."""
 
     def __init__(self) -> None:
         self._lags = Distribution(LAGS_S)
@@ -92,7 +92,7 @@ class Runtime:
         self._pauses = PauseMeter()
 
     def watch_loop(self) -> None:
-        """Start measuring the running event loop."""
+        """Start measuring the lag of the running event loop, and garbage collection pauses."""
         loop = asyncio.get_running_loop()
         if id(loop) not in self._loops:
             self._loops = {key: lag for key, lag in self._loops.items() if not lag.loop.is_closed()}
@@ -100,7 +100,7 @@ class Runtime:
             self._pauses.start()
 
     def measure(self) -> Iterator[Measurement]:
-        """Yield the current metrics. This method is thread-safe."""
+        """Yield the current event loop and garbage collection metrics. This method is thread-safe."""
         loops = [lag.loop for lag in list(self._loops.values()) if not lag.loop.is_closed()]
         yield Measurement(
             "rpcfw.event_loop.lag",

@@ -86,6 +86,6 @@ class MetricStore:
 
 
 class _Idle(Observer):
-    """An observer that does nothing."""
+    """A no-op observer, used to avoid counting the calls of a server or client twice."""
 
     sides = ()

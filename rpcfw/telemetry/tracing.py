@@ -85,7 +85,7 @@ class Tracing(Observer):
         return own
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return `False`, because every call goes through the sampler. Kept for backwards compatibility."""
+        """Return `False`, as no incoming call bypasses the trace sampler. Kept for backwards compatibility."""
         return False
 
     def begin(self, seen: ObservedCall) -> Any:
@@ -104,7 +104,7 @@ class Tracing(Observer):
         return span
 
     def end(self, seen: ObservedCall, token: Any) -> None:
-        """End the span."""
+        """End the OpenTelemetry span of a finished call or attempt."""
         code = seen.code
         if seen.number == 1 and code is not None:
             what = {"rpcfw.attempt": 1, "rpc.status_code": code.name, **peer_of(seen.peer)}
@@ -174,7 +174,7 @@ class Tracing(Observer):
         return span
 
     def _drops_trace(self, context: Context) -> bool:
-        """Return whether the call starts a new trace that `sample_ratio` excludes."""
+        """Return whether the call has no parent trace and is left untraced because of `sample_ratio`."""
         return (
             self._sample_ratio is not None
             and not trace.get_current_span(context).get_span_context().is_valid

@@ -74,7 +74,7 @@ class IdempotencyCache:
 
     @property
     def memory(self) -> str:
-        """The ID of the store, which the server sends to clients during the handshake."""
+        """The ID of the `IdempotencyStore`, which the server sends to clients during the handshake."""
         return self._store.memory
 
     def __call__(self, handler: Handler) -> Handler:
@@ -107,7 +107,9 @@ class IdempotencyCache:
         return run_once
 
     def _earliest(self, call: Call, metadata: Mapping[str, str | bytes]) -> float | None:
-        """Return the earliest time at which the first attempt could have arrived, or `None` if this is not a retry.
+        """Return the earliest time at which a retried call's first attempt could have reached this server.
+
+        Returns `None` if the call is not a retry.
 
         Raises:
             RpcError: `ABORTED` if the first attempt went to a server with a different store.
@@ -175,7 +177,7 @@ class IdempotencyCache:
 
 
 class _Run:
-    """A running handler and the number of calls waiting for it."""
+    """A call that is being executed, and the number of attempts with its idempotency key that await the result."""
 
     __slots__ = ("_waiting", "digest", "task")
 

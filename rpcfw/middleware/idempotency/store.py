@@ -141,7 +141,7 @@ class MemoryIdempotencyStore:
             self._forget_oldest(outcomes)
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
-        """Release a key claimed with `begin()` for a call that had no effect."""
+        """Release an idempotency key claimed with `begin()`, so that a call that had no effect can run again."""
         _, is_repeat = self._running.pop(key, (0.0, False))
         self._running_repeats -= is_repeat
 

@@ -239,7 +239,7 @@ class DnsRegistry:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Followed:
-    """The state of a DNS name that is looked up periodically."""
+    """The polling state for one DNS name that the registry resolves periodically."""
 
     finder: Finder
     task: asyncio.Task[Any] | None = None

@@ -70,7 +70,7 @@ Ranked = tuple[Endpoint, int]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Found:
-    """The result of resolving a name.
+    """The endpoints found by resolving a DNS name, and how long they may be cached.
 
     Attributes:
         endpoints: The endpoints and their priorities. Empty if the name has no records.
@@ -93,7 +93,7 @@ class _Host:
 
 
 class Finder:
-    """Resolves one name to endpoints, using address records if `port` is set and SRV records otherwise."""
+    """Resolves a DNS name to endpoints, using A and AAAA records if `port` is set and SRV records otherwise."""
 
     def __init__(self, name: str, port: int | None, lookup: Lookup, options: DnsOptions) -> None:
         self.name = name
@@ -103,7 +103,7 @@ class Finder:
         self._hosts: dict[str, _Host] = {}
 
     async def find(self) -> Found:
-        """Resolve the name, or raise `LookupFailed`."""
+        """Query DNS and return the endpoints for the name. Raise `LookupFailed` if there is no usable response."""
         if self._port is None:
             return await self._by_targets()
         host = await self._addresses(self.name)

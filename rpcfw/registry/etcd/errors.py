@@ -52,7 +52,7 @@ class ErrorBody(msgspec.Struct, frozen=True):
 
 
 def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
-    """Create the exception for an error response."""
+    """Convert an HTTP error response from etcd to an exception."""
     try:
         error = msgspec.json.decode(body, type=ErrorBody, strict=False)
     except msgspec.MsgspecError:

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class ResponseHeader(msgspec.Struct, frozen=True):
-    """The header of each response. etcd omits fields that are zero."""
+    """The header that etcd includes in each response. Fields that are zero are omitted from the JSON."""
 
     cluster_id: str = ""
     revision: int = 0
@@ -67,7 +67,7 @@ class KeepAliveResponse(msgspec.Struct, frozen=True):
 
 
 class RangeResponse(msgspec.Struct, frozen=True):
-    """The response to a range request."""
+    """etcd's response to a request for all keys in a range."""
 
     header: ResponseHeader = ResponseHeader()
     kvs: list[KeyValue] = []
@@ -78,14 +78,14 @@ class _RangeInTxn(msgspec.Struct, frozen=True):
 
 
 class TxnResponse(msgspec.Struct, frozen=True):
-    """The response to a transaction. Also used for requests that only need the response header."""
+    """etcd's response to a transaction. Also used to decode other responses when only the header is needed."""
 
     header: ResponseHeader = ResponseHeader()
     responses: list[_RangeInTxn] = []
 
 
 class WatchResponse(msgspec.Struct, frozen=True):
-    """A message in a watch stream."""
+    """A message that etcd sends to a client that is watching keys for changes."""
 
     header: ResponseHeader = ResponseHeader()
     created: bool = False

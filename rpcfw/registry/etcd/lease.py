@@ -83,7 +83,7 @@ class EtcdLeaseStore:
         return missing
 
     async def end(self) -> None:
-        """Revoke the lease."""
+        """Revoke the etcd lease that this process's registrations share."""
         if self._id:
             gone, self._id = self._id, 0
             await self._gateway.ask("lease/revoke", {"ID": str(gone)}, TxnResponse)

@@ -23,7 +23,7 @@ class AuthenticateResponse(msgspec.Struct, frozen=True):
 
 
 class EtcdLogin:
-    """The credentials of an etcd user and the current token."""
+    """The username and password of an etcd user, and the cached authentication token."""
 
     def __init__(self, user: str, password: str) -> None:
         self._body = {"name": user, "password": password}
@@ -31,7 +31,7 @@ class EtcdLogin:
         self._turn = asyncio.Lock()
 
     async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
-        """Return the token, calling `ask` to authenticate if necessary.
+        """Return the cached etcd authentication token. If there is none, log in by sending a request with `ask`.
 
         The token is empty if authentication is disabled.
 

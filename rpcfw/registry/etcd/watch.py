@@ -51,7 +51,7 @@ class _Lost:
 
 
 class EtcdFollower:
-    """Watches one service and publishes each change.
+    """Watches a service's keys in etcd and passes its registrations to a callback after each change.
 
     Args:
         gateway: The connection to etcd.
@@ -122,7 +122,10 @@ class EtcdFollower:
                 await asyncio.sleep(backoff.next_s())
 
     async def _message(self, stream: Stream) -> WatchResponse:
-        """Wait for the next watch message, while expiring lost registrations and polling the range."""
+        """Wait for the next message in the etcd watch stream.
+
+        While waiting, expire registrations that etcd has lost, and poll the service's keys to detect a stalled watch.
+        """
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -152,7 +155,7 @@ class EtcdFollower:
         return self._head.revision if self._head is not None else 0
 
     def _is_other_history(self, head: ResponseHeader) -> bool:
-        """Return whether known revisions are invalid because the etcd cluster was replaced or has lost its data."""
+        """Return whether the etcd cluster was replaced or has lost its data, making saved revision numbers invalid."""
         known = self._head
         return known is not None and (
             head.cluster_id != known.cluster_id
@@ -161,7 +164,7 @@ class EtcdFollower:
         )
 
     def _take_over(self, ranged: RangeResponse) -> None:
-        """Replace the known registrations with the result of a range request."""
+        """Replace the cached registrations with the keys and values that were just read from etcd."""
         if self._is_other_history(ranged.header):
             until = asyncio.get_running_loop().time() + self._grace_s
             self._lost |= {key: _Lost(registration, until) for key, registration in self._known.items()}
@@ -173,7 +176,7 @@ class EtcdFollower:
         self._publish_all()
 
     def _apply(self, message: WatchResponse) -> bool:
-        """Apply the new events in a watch message. Return `False` if the watch must be reopened."""
+        """Update the cached registrations from an etcd watch message. Return `False` if the watch must be reopened."""
         if message.canceled and not message.compact_revision:
             reason = message.cancel_reason or "without a reason"
             raise EtcdRefusal(f"etcd cancelled the watch of {self._service}: {reason}{fix(reason)}", 0)

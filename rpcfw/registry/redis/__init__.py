@@ -251,7 +251,7 @@ class RedisRegistry:
             await asyncio.sleep(backoff.next_s())
 
     def _wake(self, service: str = "") -> None:
-        """Trigger an immediate read for one service, or for all services."""
+        """Make the watchers of one service, or of all services, reload their registrations from Redis immediately."""
         for watched, (follower, _) in self._followers.items():
             if service in ("", watched):
                 follower.wake()

@@ -75,11 +75,13 @@ class RedisServer:
         await self._clients.redis.connection_pool.disconnect(inuse_connections=False)
 
     def refusal(self, said: bytes) -> str:
-        """Return the message for a permission error reported by a script."""
+        """Convert a permission error from a Lua script to a message that explains how to grant the permission."""
         return str(forbidden(self._clients.name, self._prefix, said.decode(errors="replace")))
 
     async def read(self, service: str) -> tuple[str, list[tuple[str, bytes, float]]]:
-        """Return the epoch and a service's entries, or raise `StoreUnavailable`.
+        """Read the epoch and a service's registrations from Redis, or raise `StoreUnavailable`.
+
+        The epoch is an ID that changes when Redis loses all of its data.
 
         The epoch is empty if Redis has no registrations. Each entry is a tuple of address, JSON and remaining lease
         time in seconds.
@@ -98,7 +100,10 @@ class RedisServer:
         return frozenset(name.decode(errors="replace") for name in names)
 
     def changes(self) -> contextlib.AbstractAsyncContextManager[Changes]:
-        """Subscribe to changes. `StoreUnavailable` may be raised on entry or inside the block."""
+        """Subscribe to the pub/sub channel that announces changed services, for the duration of the block.
+
+        `StoreUnavailable` may be raised on entry or inside the block.
+        """
         return self._subscription(self._clients.redis, channel_of(self._prefix))
 
     def follow_sentinels(
@@ -235,7 +240,7 @@ class RedisLeaseStore:
         self._report_publishing(await self._server.run(REMOVE, keys, *self._named(registration)))
 
     async def end(self) -> None:
-        """See `LeaseStore.end`."""
+        """Do nothing, because Redis needs no cleanup once the registrations have been removed."""
 
     async def _put(self, registration: Registration, how: str) -> None:
         json = bytes_of(registration)

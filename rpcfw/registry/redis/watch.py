@@ -28,7 +28,7 @@ _AFTER_EXPIRY_S = 0.02
 
 
 class RedisFollower:
-    """Watches one service and publishes each change.
+    """Watches a service's registrations in Redis and passes them to a callback.
 
     Args:
         server: The connection to Redis.
@@ -100,7 +100,10 @@ class RedisFollower:
                     await self._woken.wait()
 
     def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
-        """Publish the entries read from Redis, plus any lost registrations that are still in their grace period."""
+        """Pass the registrations read from Redis to the `publish` callback.
+
+        Registrations that Redis has lost are included until their grace period ends.
+        """
         if self._back_at is None:
             self._back_at = now
         if self._epoch and epoch != self._epoch:

@@ -207,7 +207,7 @@ class ZeroconfRegistry:
             self._announcer.overrun = True
 
     def _publish(self, services: set[str]) -> None:
-        """Publish the changed services as soon as possible, but at most once per `_GAP_S`."""
+        """Notify the watchers of changed services as soon as possible, but at most once every `_GAP_S` seconds."""
         self._changed |= services.intersection(self._hub.watched())
         if self._changed and self._publishing is None:
             self._publishing = asyncio.get_running_loop().call_at(self._published_at + _GAP_S, self._flush)
@@ -266,7 +266,10 @@ class ZeroconfRegistry:
         self._publish(set(self._hub.watched()))
 
     async def _query(self) -> None:
-        """Query for servers. Raise `StoreUnavailable` if this process does not receive its own query."""
+        """Send a multicast DNS query to discover servers.
+
+        Raises `StoreUnavailable` if this process does not receive its own query, meaning that multicast is not working.
+        """
         await self._network.open()
         loop = asyncio.get_running_loop()
         for _ in range(3):

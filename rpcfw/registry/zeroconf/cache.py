@@ -35,7 +35,7 @@ class _Entry:
 
 
 class RegistrationCache:
-    """The registrations received from the network.
+    """A cache of the registrations that servers have announced over multicast DNS.
 
     Args:
         group: The group to accept announcements from.
@@ -70,7 +70,7 @@ class RegistrationCache:
         return frozenset(self._labels)
 
     def last_announcement(self, label: str) -> tuple[bytes, float] | None:
-        """Return the last TXT record received for a label and its expiry time, or `None` if the label is unknown."""
+        """Return the last TXT record and the expiry time for a registration's DNS label, or `None` if it is unknown."""
         entry = self._entries.get(label)
         return None if entry is None else (entry.parts.txt or b"", entry.until)
 

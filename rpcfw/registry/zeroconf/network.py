@@ -129,18 +129,21 @@ class MulticastNetwork:
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
 
     def retract(self, info: ServiceInfo) -> None:
-        """Withdraw a registration."""
+        """Tell other hosts to discard a registration that was announced over multicast DNS."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_remove(info)
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, 0))
 
     def query_directly(self, known: Mapping[str, float]) -> None:
-        """Send a one-shot query, which servers answer immediately by unicast. See `OneShotQuerier.query`."""
+        """Send a one-shot multicast DNS query, which servers answer immediately by unicast.
+
+        See `OneShotQuerier.query`.
+        """
         if self._zeroconf is not None:
             self._querier.query(known)
 
     def query(self) -> None:
-        """Send an ordinary query. Servers answer it by multicast, at most once a second."""
+        """Send a standard multicast DNS query. Servers answer it by multicast, at most once a second."""
         out = DNSOutgoing(0)
         out.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
         self.send(out)
@@ -201,7 +204,7 @@ class _PacketFilter(asyncio.DatagramProtocol):
         self._inner = inner
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        """Pass a received packet through the filter."""
+        """Handle an incoming UDP packet, dropping it unless it passes the multicast DNS packet filter."""
         self._network.receive(data, str(addr[0]), lambda: self._inner.datagram_received(data, addr))
 
     def error_received(self, exc: Exception) -> None:
@@ -209,7 +212,7 @@ class _PacketFilter(asyncio.DatagramProtocol):
 
 
 def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
-    """Extract the announcements from a response, keyed by label."""
+    """Return the records in a multicast DNS response, grouped by the DNS label of their registration."""
     announcements: dict[str, Announcement] = {}
     for record in message.answers():
         if isinstance(record, DNSPointer):
@@ -266,7 +269,10 @@ def checked(interface: str) -> str:
 
 
 def credible(interface: str) -> Callable[[Address], bool]:
-    """Return a predicate for valid server addresses. Loopback addresses are only valid on the loopback interface."""
+    """Return a function that checks whether an announced IP address can belong to a server on this interface.
+
+    Loopback addresses are only accepted on the loopback interface.
+    """
     on_loopback = interface != ALL and ipaddress.ip_address(interface).is_loopback
 
     def is_credible(address: Address) -> bool:

@@ -53,7 +53,7 @@ Answered = Callable[[bytes, str], None]
 
 
 class OneShotQuerier:
-    """Sends one-shot queries, using one socket per interface.
+    """Sends multicast DNS queries that servers answer immediately by unicast, using one socket per interface.
 
     Args:
         answered: Called with each raw response and the sender's address.
@@ -105,7 +105,7 @@ class OneShotQuerier:
                     transport.sendto(packet, _to(group, transport.get_extra_info("sockname")))
 
     def receive(self, data: bytes, source: tuple[Any, ...]) -> None:
-        """Forward a packet to the callback if it is a response to a recent query."""
+        """Pass a UDP packet to the `answered` callback if it is a response to a recent DNS query."""
         if source[1] == PORT and len(data) > 2 and data[2] & 0x80 and data[:2] in self._recent:
             self._answered(data, str(source[0]))
 
@@ -115,7 +115,7 @@ class _AnswerReceiver(asyncio.DatagramProtocol):
         self._querier = querier
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
-        """Pass a received packet to the querier."""
+        """Forward an incoming UDP packet to `OneShotQuerier.receive()`."""
         self._querier.receive(data, addr)
 
     def error_received(self, exc: Exception) -> None:

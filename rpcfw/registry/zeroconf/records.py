@@ -135,7 +135,7 @@ class Parts:
 
     @property
     def complete(self) -> bool:
-        """Whether all records have arrived."""
+        """Whether the registration's TXT record, port and address have all been received."""
         return self.txt is not None and bool(self.port) and bool(self.addresses)
 
 
@@ -149,6 +149,6 @@ class Announcement:
 
 
 def label_in(name: str, suffix: str) -> str:
-    """Return the single label that precedes `suffix` in a name, or an empty string if there is none."""
+    """Return the single DNS label before `suffix` in a domain name, or an empty string if there is none."""
     label = name.removesuffix(suffix)
     return label if label != name and len(label) <= 63 and "." not in label else ""
