@@ -66,7 +66,7 @@ class EarlyMemory:
         self.taken = 0
 
     def take(self, size: int, arrived: int) -> bool:
-        """Reserve memory for a whole body, and return whether that was allowed.
+        """Reserve memory for a message body before all of it has arrived, and return whether that was allowed.
 
         The allowance is proportional to the data received on the connection, so a stalled peer cannot hold much more
         memory than it has sent.

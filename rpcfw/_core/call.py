@@ -185,7 +185,7 @@ It receives the call, the attempt's start time on the loop's clock, and the erro
 
 
 class RetryableHandler(abc.ABC):
-    """A handler that accepts a callback to run on failure.
+    """A call handler with an `attempt` method, which takes a callback to run if the call fails.
 
     This lets `Retry` avoid an extra coroutine for successful calls. Connections, clusters and observers implement this
     interface. Use `retryable` to adapt any other handler.
@@ -201,7 +201,7 @@ class RetryableHandler(abc.ABC):
 
 
 class _Retryable(RetryableHandler):
-    """Adapts any handler to `RetryableHandler` by wrapping it in a coroutine."""
+    """Adds the `attempt` method of `RetryableHandler` to a plain call handler."""
 
     def __init__(self, handler: Handler) -> None:
         self._handler = handler
@@ -264,7 +264,7 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
 
 
 def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler:
-    """Wrap a middleware whose handler never returns a value, to detect discarded results.
+    """Wrap a middleware that has no `return` with a value, to raise an error if it drops a call's result.
 
     Returning nothing is correct for methods that return None. Other calls fail with a TypeError that suggests a fix.
     """

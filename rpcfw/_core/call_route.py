@@ -11,7 +11,7 @@ MAX_NOTES = 1000
 
 
 class Note(NamedTuple):
-    """A routing decision.
+    """A log entry that explains one step in choosing a server for a call, such as a retry.
 
     Attributes:
         at: The time of the decision, on the event loop's clock.

@@ -239,7 +239,7 @@ def batches_of(items: Any) -> AsyncIterator[Batch]:
 
 
 def through(items: Any, layer: Callable[[Any], Any]) -> Any:
-    """Wrap a stream in a layer such as `WatchedItems`. For speed, whole batches are wrapped if possible.
+    """Wrap a stream in another async iterator, such as `WatchedItems`, passing it whole batches if possible.
 
     Args:
         items: An async iterable.

@@ -11,12 +11,14 @@ from typing import Any
 
 
 def alias_field() -> Any:
-    """Return a dataclass field for an alias or for `alias_values`, excluded from `repr` and comparisons."""
+    """Return a dataclass field that supports a renamed option's old name. It is left out of `repr` and `==`."""
     return dataclasses.field(default=None, repr=False, compare=False, kw_only=True)
 
 
 def resolve_aliases(options: Any, **names: str) -> None:
-    """Synchronize fields with their aliases: ``resolve_aliases(self, misses="max_missed_heartbeats")``.
+    """Give each renamed dataclass field and its deprecated name the same value.
+
+    For example, call ``resolve_aliases(self, misses="max_missed_heartbeats")``.
 
     `dataclasses.replace` passes both names, so `alias_values` stores the previous values to detect which one changed.
     Raises TypeError if both were changed to different values.

@@ -33,7 +33,7 @@ class ContainersError(ValueError):
 
 @remembered
 def holds_many(declared: Any) -> bool:
-    """Return whether a type can contain an unbounded number of containers, such as a list of lists."""
+    """Return whether a type can hold any number of nested lists or maps, as `list[list[int]]` can."""
     within: list[Any] = []
 
     def walk(part: Any) -> bool:
@@ -118,7 +118,7 @@ _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
 def _more_than(data: bytes, max_containers: int, max_values: int) -> bool:
-    """Return whether a msgpack message has too many containers or values.
+    """Return whether a msgpack message exceeds a limit on its number of lists and maps, or of values.
 
     Malformed messages are left for the decoder to reject.
     """

@@ -110,7 +110,7 @@ def bytes_encoder(encode: Callable[[Any], bytes]) -> Callable[[Any], Encoded]:
 
 
 def reducer_of(fields: Sequence[tuple[str, Any]]) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Return a function that removes undeclared fields from arguments, or None if no argument can have any.
+    """Return a function that strips the fields that a call's argument types do not declare, or None if not needed.
 
     Only message classes can have undeclared fields. All other errors are left for the receiver to reject.
     """

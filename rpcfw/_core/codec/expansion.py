@@ -38,7 +38,7 @@ class Deeper(metaclass=AnyInstance):
 
 
 class Adapted(metaclass=AnyInstance):
-    """A placeholder for a type that pydantic decodes. The decode hook treats the placeholder as a model."""
+    """A class that stands in for a type that msgspec cannot decode, so that its decode hook calls pydantic."""
 
     __pydantic_validator__: Any
     declared: Any
@@ -108,7 +108,10 @@ class _DeeperError(ValueError):
 
 
 def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
-    """Validate a value whose type is an unexpanded part of a recursive alias. Raises ValueError if it is invalid."""
+    """Validate deeply nested data against a recursive type alias, by expanding the alias further.
+
+    Raises ValueError if the data is invalid.
+    """
     try:
         holder: Any = msgspec.convert((value,), _holder(stand_in.declared, hook), dec_hook=hook)
     except msgspec.ValidationError as error:
@@ -118,7 +121,7 @@ def read_deeper(stand_in: type[Deeper], value: Any, hook: Hook) -> Any:
 
 @functools.lru_cache(maxsize=4096)
 def _holder(declared: Any, hook: Hook) -> type[msgspec.Struct]:
-    """Return a Struct with a single field, because msgspec only caches its type analysis for classes."""
+    """Wrap a type in a one-field `msgspec.Struct`, because msgspec only caches its type analysis for classes."""
     holder = msgspec.defstruct("Holder", [("value", expanded(declared))], array_like=True)
     decoder_of(holder, hook)
     return holder

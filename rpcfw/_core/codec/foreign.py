@@ -50,7 +50,7 @@ def is_secret(cls: Any) -> bool:
 
 
 def mask_of(secret: Any) -> str:
-    """Return the mask that replaces a secret in pydantic's JSON output."""
+    """Return the placeholder text, such as ``**********``, that pydantic writes to JSON instead of a secret."""
     text = str(secret)
     return text.removeprefix("b").strip("'") if "SecretBytes" in _pydantic_names(type(secret)) else text
 
@@ -94,7 +94,7 @@ def _is_encoding(part: Any) -> bool:
 
 
 def is_encoded(declared: Any) -> bool:
-    """Return whether a type is encoded before it is sent, like `Base64Bytes`. For a union, check each member."""
+    """Return whether pydantic applies its own encoding to a type or a member of a union, as for `Base64Bytes`."""
     return _is_encoding(declared) or any(map(is_encoded, _alternatives(declared)))
 
 
@@ -125,7 +125,7 @@ def holds_encoded(declared: Any) -> bool:
 
 @remembered
 def holds_foreign(declared: Any) -> bool:
-    """Return whether a type contains a pydantic-only type outside a pydantic model."""
+    """Return whether a type uses one that only pydantic can decode, such as `HttpUrl`, outside a pydantic model."""
     return "pydantic" in sys.modules and any(map(is_foreign, nested_types(declared, _OUTSIDE_MODELS)))
 
 

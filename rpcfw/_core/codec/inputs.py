@@ -70,7 +70,7 @@ class _Walker:
         return self._other(value)
 
     def _resolve(self, schema: Schema) -> tuple[Schema, Schema]:
-        """Return the inner schema that validates a value's items or fields, and the schema of the enclosing class."""
+        """Unwrap a pydantic core schema. Return the schema of the items or fields, and that of the enclosing class."""
         if id(schema) not in self._resolved:
             self._resolved[id(schema)] = self._unwrap(schema)
         return self._resolved[id(schema)]
@@ -141,7 +141,7 @@ def _has_tags(schema: Schema, value: dict[Any, Any]) -> bool:
 
 
 class UnsetFields(_Walker):
-    """Validates a received value in which the sender has marked the unset fields.
+    """Validates a received pydantic model, preserving which fields the sender did not set explicitly.
 
     An unset field that has the receiver's default is left out, so pydantic does not validate it. Any other, such as an
     id from a default factory, is validated and then removed from `model_fields_set`.
@@ -184,7 +184,7 @@ class UnsetFields(_Walker):
         return default is not None and default == self._encode(value)
 
     def _encoded_default(self, field: Schema, is_empty: bool) -> bytes | None:
-        """Return a field's encoded default, or None if the field must always be passed to pydantic.
+        """Return a pydantic field's serialized default, or None if the field must be validated even when unset.
 
         A field must be passed if its default varies or if a union may need the field as a tag. An unknown default
         factory may have side effects, so it is called once, and only if the sender's value is empty.
@@ -202,7 +202,7 @@ class UnsetFields(_Walker):
         return self._encode(msgspec.msgpack.decode(expose_marks(data) or data))
 
     def _forget(self, result: Any, value: Any) -> None:
-        """Remove the fields marked as unset from `model_fields_set`, in every model of a validated value."""
+        """Remove the fields that the sender did not set from `model_fields_set`, in every nested pydantic model."""
         if not isinstance(value, _NESTED):
             return
         is_model = hasattr(result, "__pydantic_fields_set__")
@@ -244,7 +244,7 @@ class Aliases(_Walker):
     """Renames the keys of a decoded value from field names to the aliases that pydantic expects."""
 
     def __call__(self, value: Any) -> Any:
-        """Return the value with the aliases as keys."""
+        """Return decoded data with each field name replaced by the field's pydantic validation alias."""
         return self._walk(self._schema, value)
 
     def _record(self, fields: Mapping[str, Schema], value: dict[Any, Any], owner: Schema) -> Any:

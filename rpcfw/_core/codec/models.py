@@ -55,7 +55,7 @@ def dump(serializer: Any, value: Any, **options: Any) -> Any:
 
 
 def _restore(original: Any, dumped: Any, marks: bool = True) -> Any:
-    """Restore the masked secrets and the unset-field marks that pydantic's serialization drops."""
+    """Put back what pydantic's serializer drops: the real values of secrets, and which fields were never set."""
     cls = type(original)
     if isinstance(dumped, str):
         is_masked = hasattr(cls, "get_secret_value") and is_secret(cls) and dumped == mask_of(original)
@@ -129,12 +129,12 @@ def packer_of(model: Any) -> Callable[[Any], Any]:
 
 
 def written_fields(model: Any) -> dict[str, str]:
-    """Return the fields that pydantic must convert, with the serialization mode of each."""
+    """Map each model field that needs pydantic's serializer to the mode to use, "json" or "python"."""
     return {name: mode for name in model.model_fields if (mode := _written(model, name))}
 
 
 def _written(model: Any, name: str) -> str:
-    """Return a field's serialization mode, or an empty string if its value is sent unchanged."""
+    """Return the pydantic mode, "json" or "python", to serialize a field in, or "" if it needs no conversion."""
     info = model.model_fields[name]
     if mode := _custom_mode(model, name):
         return mode
@@ -161,7 +161,7 @@ def _is_conditional(model: Any, name: str) -> bool:
 
 
 def _custom_mode(model: Any, name: str) -> str:
-    """Return the mode of a field's custom serializer, or an empty string if it has none."""
+    """Return the mode, "json" or "python", in which a field's custom pydantic serializer runs, or "" if it has none."""
     for serializer in model.__pydantic_decorators__.field_serializers.values():
         if name in serializer.info.fields or "*" in serializer.info.fields:
             return _mode(serializer.info.when_used)

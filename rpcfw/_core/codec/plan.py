@@ -80,7 +80,7 @@ class Plan:
     """The type to decode if it differs from `type`, as for a list of items."""
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """Decode a message that was received in two parts.
+        """Decode a message whose trailing binary value was received in a separate buffer.
 
         Args:
             head: The message without the content of its last value, which is binary.
@@ -92,16 +92,16 @@ class Plan:
         return self.decode(head + binary)
 
     def encoding_error(self, error: Exception, value: Any) -> MessageError:
-        """Return the error to raise after `encode` has failed."""
+        """Convert an exception from `encode` to an error that says which part of the value cannot be serialized."""
         return error if isinstance(error, MessageError) else explain_encoding(error, value)
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
-        """Return the error to raise after `decode` has failed."""
+        """Convert an exception from `decode` to an error that says which field of the message is invalid."""
         return explain_decoding(error, data, self.decode, self.read or self.type)
 
 
 def plan_of(declared: Any, *, reveal: bool = False) -> Plan:
-    """Return the plan for a declared type. Raises TypeError if the type cannot be serialized.
+    """Return the encoder and decoder for a type, as a `Plan`. Raises TypeError if it cannot be serialized.
 
     Secrets are masked unless `reveal` is true.
     """
@@ -129,7 +129,7 @@ _known_plan = functools.lru_cache(maxsize=4096)(_make_plan)
 
 
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
-    """Return the plan for a stream, which encodes single items and decodes arrays of items."""
+    """Return the codec for a stream's item type. It encodes one item at a time, and decodes arrays of items."""
     batch = plan_of(list[item])
     encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode  # as one buffer
     return Plan(item, encode, batch.decode, batch.decode_small, list[item])
@@ -147,7 +147,7 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[Any]:
 def plan_of_arguments(
     name: str, fields: Sequence[tuple[str, Any, Any]], required: Any, *, reveal: bool = True
 ) -> ArgumentsPlan:
-    """Return the plan for a call's arguments, which are a tuple in Python and a map on the wire.
+    """Return the codec for a call's arguments, which are a tuple in Python and a map on the wire.
 
     Args:
         name: The name to use in error messages.
@@ -171,7 +171,7 @@ def plan_of_arguments(
 def _known_arguments_plan(
     fields: tuple[tuple[str, Any, type, Any], ...], required: Any, reveal: bool
 ) -> ArgumentsPlan:
-    """Return a cached plan, shared by all methods with the same parameters.
+    """Return a cached codec for call arguments, shared by all methods with the same parameters.
 
     The cache key includes the types of the defaults, because 1 equals True.
     """
@@ -254,7 +254,7 @@ class ArgumentsPlan(Plan):
     decode_record: Callable[[Buffer], Any] = dataclasses.field(kw_only=True)
 
     def decode_parts(self, head: bytes, binary: memoryview) -> Any:
-        """Decode a message that was received in two parts. See `Plan.decode_parts`."""
+        """Decode call arguments whose trailing binary value was received in a separate buffer."""
         before = head[:-_BINARY_HEAD_BYTES]
         for name, place in self.binaries:
             if before.endswith(name):
@@ -270,7 +270,7 @@ class ArgumentsPlan(Plan):
 def _decoders(
     declared: Any, parts: Sequence[Any] = ()
 ) -> tuple[Callable[[Buffer], Any], Callable[[Buffer], Any]]:
-    """Return two decoders: one for messages of any size, and one for small messages.
+    """Return two decoders for a type: one that limits the memory a message may expand to, and one for small messages.
 
     `parts` are the field types, if `declared` is a class generated for one method.
     """
@@ -305,7 +305,7 @@ def _then(decode: Callable[[Buffer], Any], check: Callable[[Any], Any]) -> Calla
 def _with_unset_fields(
     declared: Any, parts: Sequence[Any], decode: Callable[[Buffer], Any]
 ) -> Callable[[Buffer], Any]:
-    """Wrap a decoder so that it also accepts messages in which fields are marked as unset."""
+    """Wrap a decoder to handle pydantic fields that the sender flagged as not being in `model_fields_set`."""
     decode_marked = _msgspec_decoder(declared, unpack_marked)
     types = list(types_at(bare(decodable(declared)), []))
     has_other_maps = any(map(_has_other_maps, parts))
@@ -322,7 +322,7 @@ def _with_unset_fields(
 
 
 def _has_other_maps(declared: Any) -> bool:
-    """Return whether a type accepts a map that is not part of a model."""
+    """Return whether a type accepts a msgpack map, such as a dict or dataclass, outside any pydantic model."""
     targets = [get_origin(part) or part for part in parts_of(declared)]
     is_open = any(part in (*LISTS, tuple) for part in parts_of(declared))  # it has no item type
     return is_open or any(cls in (Any, object, *MAPS) or sort_of(cls) not in ("", "model") for cls in targets)

@@ -43,7 +43,7 @@ class MessageError(ValueError):
 
 
 class PlacedError(MessageError):
-    """An error in one part of a value, with the path to that part.
+    """An error about an invalid field or item inside a value, with a path to it such as ``.items[3]``.
 
     Args:
         problem: A description of the problem.

@@ -25,7 +25,7 @@ It contains a class once for each field of that type, so mutual references would
 
 
 class Shape(NamedTuple):
-    """The description of a type that is passed to the compiled core.
+    """A description of a type's fields and items, which tells the C extension how to decode it.
 
     Attributes:
         scalars: The bit flags of the allowed scalar types.
@@ -43,7 +43,7 @@ class Shape(NamedTuple):
 
 
 def quick_decoder(declared: Any, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a faster decoder if the compiled core supports the type, and `decode` otherwise."""
+    """Return the C extension's faster decoder if it supports the type, and `decode` otherwise."""
     if choice.records is None:
         return decode
     try:
@@ -56,11 +56,11 @@ def quick_decoder(declared: Any, decode: Callable[[Any], Any]) -> Callable[[Any]
 
 
 class _UnsupportedError(Exception):
-    """The compiled core does not support a type."""
+    """Raised when the C extension cannot decode a type, so the regular decoder must be used."""
 
 
 def _shape_of(declared: Any, within: tuple[Any, ...], places: Iterator[int]) -> Shape:
-    """Return the `Shape` of a type, or raise `_UnsupportedError`.
+    """Describe a type for the C extension's decoder, or raise `_UnsupportedError` if it cannot decode the type.
 
     `Annotated` types are unsupported, because they may have constraints.
     """
@@ -131,7 +131,7 @@ _HARMLESS = {
 
 
 class _ModelReader:
-    """Converts pydantic's core schemas to shapes.
+    """Converts pydantic core schemas to the `Shape` descriptions that the C extension decodes from.
 
     The compiled core decodes models whose validators only check types. Other models, and unrecognized schemas, are left
     to pydantic.
@@ -142,7 +142,7 @@ class _ModelReader:
         self._definitions: dict[str, Any] = {}
 
     def shape_of(self, model: Any) -> Shape:
-        """Return the shape of a model. Raises _UnsupportedError if it is unsupported."""
+        """Describe a pydantic model for the C extension's decoder. Raises _UnsupportedError if that is not possible."""
         from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
         try:
@@ -151,7 +151,7 @@ class _ModelReader:
             raise _UnsupportedError from error
 
     def _shape_in(self, schema: Any, within: tuple[str, ...]) -> Shape:
-        """Return the shape of a schema. `within` lists the enclosing definitions."""
+        """Convert a pydantic core schema to a `Shape` for the C decoder. `within` lists the enclosing definitions."""
         kind = _checked(schema)["type"]
         if next(self._places, None) is None:
             raise _UnsupportedError
@@ -200,14 +200,14 @@ class _ModelReader:
 
 
 def _checked(schema: Any) -> Any:
-    """Return the schema if all of its keys are in `_HARMLESS`, and raise _UnsupportedError otherwise."""
+    """Return a pydantic core schema, or raise _UnsupportedError if it has options that the C decoder cannot honor."""
     if not schema.keys() <= _HARMLESS.get(schema.get("type"), frozenset()):
         raise _UnsupportedError
     return schema
 
 
 def _sample_of(shape: Shape) -> Any:
-    """Return a sample message of the given shape."""
+    """Build an example value with the fields and types that a `Shape` describes."""
     if shape.fields:
         return {name: _sample_of(part) for name, part in shape.fields}
     if shape.item:

@@ -30,7 +30,7 @@ _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 
 @remembered
 def rules_of(declared: Any) -> Check | None:
-    """Return a function that checks all rules in a type, or None if there are none.
+    """Return a function that enforces a type's `Annotated` constraints and validators, or None if it has none.
 
     Raises TypeError if a rule cannot be checked.
     """
@@ -90,7 +90,7 @@ def _drop_fields_without_rules(known: list[tuple[Any, Fields]]) -> bool:
 
 
 def _visit(value: Any, classes: Classes) -> None:
-    """Validate the objects in a newly decoded value.
+    """Apply `Annotated` constraints and validators to the objects nested in a newly decoded value.
 
     The objects can safely be modified in place, because no other code refers to them yet.
     """

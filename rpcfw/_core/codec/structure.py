@@ -78,7 +78,7 @@ def bare(declared: Any) -> Any:
 
 
 def sort_of(cls: Any) -> Sort:
-    """Return the kind of a message class, or an empty string for any other class."""
+    """Classify a class as "struct", "dataclass", "model", "typed dict" or "named tuple", or "" if it is none."""
     if not isinstance(cls, type):
         return ""
     if hasattr(cls, "__struct_fields__"):

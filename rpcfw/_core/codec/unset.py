@@ -30,7 +30,7 @@ _PREFIX_BYTES = PREFIX.encode()
 
 
 class _MarkedName(enum.Enum):
-    """Base class for the dict keys of unset fields.
+    """Base class for dict keys that tell the receiver that a pydantic field was not set explicitly.
 
     The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
     """
@@ -40,14 +40,14 @@ class _MarkedName(enum.Enum):
 
 @functools.lru_cache(maxsize=4096)
 def marked_name(name: str) -> Any:
-    """Return a dict key that encodes as the field's name, marked as unset."""
+    """Return a dict key for a pydantic field that was never set. It is encoded as msgpack str 32 to signal that."""
     text = name.encode()
     make: Any = _MarkedName
     return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
 
 
 def with_marks(model: Any, fields: Any) -> Any:
-    """Return the serialized fields of a model instance, with a mark on the name of each unset field."""
+    """Return a pydantic model's serialized fields, with special keys for those not in `model_fields_set`."""
     given = getattr(model, "__pydantic_fields_set__", None)  # an ORM may create instances without it
     declared = type(model).__pydantic_fields__
     if given is None or not isinstance(fields, dict) or declared.keys() <= given:
@@ -59,7 +59,7 @@ def with_marks(model: Any, fields: Any) -> Any:
 
 
 def with_text_keys(value: Any) -> Any:
-    """Replace the marked field names in a value with strings, so that the keys can be sorted."""
+    """Replace the enum keys that stand for unset pydantic fields with plain strings, so that keys can be sorted."""
     if type(value) is list:
         return list(map(with_text_keys, value))
     if type(value) is not dict:
@@ -92,7 +92,7 @@ _LAYOUTS = tuple(map(_layout, range(256)))
 
 
 def expose_marks(data: bytes) -> bytes | None:
-    """Return the message with `PREFIX` added to each field name that is marked as unset.
+    """Rewrite a msgpack message, adding `PREFIX` to the names of pydantic fields that the sender flagged as unset.
 
     Return None if the message has no marked names or is incomplete.
     """
@@ -126,12 +126,12 @@ def expose_marks(data: bytes) -> bytes | None:
 
 
 def is_marked(key: Any) -> bool:
-    """Return whether a key starts with the prefix that marks an unset field."""
+    """Return whether a dict key starts with `PREFIX`, which means that the sender never set that pydantic field."""
     return type(key) is str and key.startswith(PREFIX)
 
 
 def without_marks(value: Any, types: Sequence[Any] = ()) -> Any:
-    """Remove the unset-field prefixes from a decoded value, except in parts that `types` declares as models."""
+    """Strip `PREFIX`, which flags unset pydantic fields, from the keys of decoded data outside pydantic models."""
     if type(value) not in (dict, list) or any(map(_is_validated, types)):
         return value
 

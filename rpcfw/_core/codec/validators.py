@@ -43,7 +43,7 @@ def unpack_foreign(declared: Any, value: Any) -> Any:
 
 
 def unpack_marked(declared: Any, value: Any) -> Any:
-    """Decode like `unpack_foreign`, for a message in which the names of unset fields have a prefix."""
+    """Validate decoded data with pydantic, treating keys that start with `PREFIX` as fields the sender never set."""
     if isinstance(declared, type) and issubclass(declared, Deeper):
         return read_deeper(declared, value, unpack_marked)
     validate = _marked_validator_of(declared)

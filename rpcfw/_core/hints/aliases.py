@@ -32,7 +32,7 @@ def _value_of(alias: Any) -> Any:
 
 
 def _written(alias: Any, names: dict[str, Any]) -> Any:
-    """Return an alias's unresolved value. A `type` statement is evaluated lazily, using only its module's globals."""
+    """Return the right-hand side of a type alias, without resolving the forward references in it."""
     while True:
         try:
             return alias.__value__

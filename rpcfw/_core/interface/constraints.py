@@ -97,7 +97,7 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
 
 
 def _comparable(schema: Schema) -> dict[str, Any]:
-    """Return the constraints of a type. For an int, exclusive bounds are converted to inclusive ones."""
+    """Return a type's constraints in a form that can be compared: for an int, ``gt=0`` becomes ``ge=1``."""
     constraints = dict(schema.get("constraints", {}))
     if schema["kind"] == "int":
         for bound, inclusive, step in (("gt", "ge", 1), ("lt", "le", -1)):

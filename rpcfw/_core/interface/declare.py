@@ -269,7 +269,7 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
 
 
 def _check_types(declared: Declaration, spec: MethodSpec, describer: Describer) -> None:
-    """Describe each type separately first, so that errors name the parameter."""
+    """Check that a method's parameter, result and error types can be serialized, naming the one that cannot."""
     for parameter in spec.parameters:
         try:
             described = describer.describe(parameter.type)

@@ -30,7 +30,7 @@ _MAX_NESTING = 20
 
 
 class Describer:
-    """Describes types and collects the definitions that they share.
+    """Converts Python types to JSON-compatible schemas, and collects the class definitions that they refer to.
 
     A class becomes an entry in `definitions`, and other types refer to it by name, so that types may be recursive. Call
     `finish` after the last `describe`: union members can be checked only when all classes are known.
@@ -187,7 +187,7 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Describe an alias or wrapper by expanding it, since it has no definition that could be referenced.
+        """Return the schema of the type that an alias or wrapper stands for, written inline instead of by reference.
 
         If it recurses inside a collection, the schema allows any value there. The codecs still validate those values.
         """

@@ -22,7 +22,7 @@ _MAX_FRAGMENTS: Final = 4
 
 
 class _Seen(NamedTuple):
-    """A placeholder for a class that appeared earlier in the JSON. It is replaced with that class's number."""
+    """A placeholder for a repeated class in the JSON that is hashed for a method. It becomes the class's index."""
 
     name: str
 
@@ -31,7 +31,10 @@ _Parts = list[str | _Seen]
 
 
 class Fingerprint(NamedTuple):
-    """Hashes of the wire format and of any positional field names. Each is 16 hex digits, or empty if unused."""
+    """Two hashes that detect changes to a method: one of its wire format, and one of its positional field names.
+
+    Each is 16 hex digits, or empty if unused.
+    """
 
     whole: str
     places: str
@@ -39,7 +42,7 @@ class Fingerprint(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Fragment:
-    """The cached JSON of a class. It can be reused whenever the same classes precede it in the output.
+    """The cached JSON text of one class, for reuse when hashing methods in which the same classes precede it.
 
     Attributes:
         parts: The pieces of the JSON text.

@@ -43,7 +43,7 @@ def _written(implementation: Any, attribute: str) -> Any:
 
 
 def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
-    """Return the service's spec with the markers that the implementing class adds.
+    """Return a `ServiceSpec` that includes the implementing class's `Marker` decorators, such as access rules.
 
     Raises InterfaceError if a marker would be lost.
     """
@@ -80,7 +80,7 @@ _remembered = functools.lru_cache(maxsize=1024)(_implemented)
 
 
 def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
-    """Return a method's markers. The interface's markers are kept even if its function has since been replaced."""
+    """Return the `Marker` decorators of an implemented method, keeping the interface's even if it was replaced."""
     is_replaced = markers_of(method.attribute, spec.interface) != method.markers
     replaced = method.markers if is_replaced else ()
     return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)

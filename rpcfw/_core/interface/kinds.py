@@ -49,7 +49,7 @@ KEYS = (
 
 
 def scalar_kind(declared: Any) -> str | None:
-    """Return the kind of a built-in scalar type, or None for any other type."""
+    """Return the name that schemas use for a built-in scalar type, such as `int`, or None for any other type."""
     try:
         return _SCALARS.get(declared)
     except TypeError:  # not hashable, because of the metadata in an Annotated

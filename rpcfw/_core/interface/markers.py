@@ -99,7 +99,7 @@ class Marker:
 
 
 class _Record:
-    """The markers that a class body applies, by method name."""
+    """Records the `Marker` decorators used in a class body by method name, in case a wrapper later hides them."""
 
     def __init__(self) -> None:
         self.applied: list[tuple[Marker, Any]] = []
@@ -126,7 +126,7 @@ _records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
-    """Collect a method's markers from the given classes and their bases. Earlier classes take precedence.
+    """Collect a method's `Marker` decorators from the given classes and their bases. Earlier classes win.
 
     For each marker type, markers on a method override those on a class, which override those on its bases. A method can
     have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
@@ -189,7 +189,7 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
 
 
 def is_marked(cls: type, attribute: str) -> bool:
-    """Return whether a class attribute, or a function that it wraps, has a marker."""
+    """Return whether a class attribute, or a function that it wraps, is decorated with a `Marker`."""
     return bool(_of_method(cls, attribute))
 
 
@@ -207,7 +207,7 @@ def _own(marked: Any) -> tuple[Marker, ...]:
 
 
 def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
-    """Return the markers of a method and its wrappers. Raises InterfaceError if a marker may have been lost."""
+    """Return the `Marker` decorators on a method and its wrappers. Raises InterfaceError if one may be hidden."""
     found = _own(vars(cls)[attribute])
     layers = _layers(cls, attribute)
     levels = [_own(layer) for layer in layers]

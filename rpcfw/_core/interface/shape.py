@@ -20,7 +20,7 @@ from rpcfw._core.interface.spec import REQUIRED
 
 
 class UnfitMessage(Exception):
-    """Raised when a class cannot be used as a message."""
+    """Raised when a dataclass, pydantic model or similar class is defined in a way that cannot be serialized."""
 
 
 class _Unknown(enum.Enum):

@@ -13,17 +13,17 @@ _SKIPPED = object()
 
 
 def skips(observer: Observer) -> bool:
-    """Return whether an observer overrides `skip`."""
+    """Return whether an observer overrides `Observer.skip` in order to ignore some calls."""
     return type(observer).skip is not Observer.skip
 
 
 def counts(observer: Observer) -> bool:
-    """Return whether an observer overrides `counter`."""
+    """Return whether an observer overrides `Observer.counter` in order to count calls instead of seeing each one."""
     return type(observer).counter is not Observer.counter
 
 
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
-    """Return the observer's `skips_served` method, which the compiled core calls instead of `skip`.
+    """Return the observer's `skips_served` method, which the C extension uses to decide whether to ignore a call.
 
     Returns None if there is none, or if a subclass overrides `skip`, because the core would bypass that code.
     """

@@ -95,7 +95,7 @@ def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call
 
 
 class _Attempts(RetryableHandler):
-    """Notifies observers of an attempt, unless its call was skipped.
+    """A client handler that reports each attempt of a call to the observers, unless they chose to ignore the call.
 
     Attributes:
         unobserved: The handler for the attempts of skipped calls.
@@ -141,7 +141,7 @@ class CountedCalls:
         return result
 
     def succeeded(self, took_s: float) -> None:
-        """Count a slow successful call."""
+        """Record a successful call that was too slow to be included in the counter's total of quick calls."""
         try:
             self.counter.succeeded(took_s)
         except Exception as problem:

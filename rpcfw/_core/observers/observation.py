@@ -29,7 +29,7 @@ _LOGGED_EVERY_S = 60.0
 
 
 class Observers:
-    """The observers of a client or server that subscribe to one `Side`.
+    """The observers that monitor one `Side`: client calls, individual client attempts, or server calls.
 
     Attributes:
         each: The subscribed observers.

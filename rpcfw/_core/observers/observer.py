@@ -23,7 +23,7 @@ from rpcfw.errors import Code
 
 
 class Side(enum.Enum):
-    """The point at which a call is observed."""
+    """What an observer monitors: a whole client call, one attempt of a client call, or a call on the server."""
 
     CLIENT = "client"
     """A whole call on the client, including all of its attempts."""

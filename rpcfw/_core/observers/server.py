@@ -72,7 +72,7 @@ class ServerObservers(Observers):
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
-        """Report a slow successful call to its counter."""
+        """Record a successful call that took longer than `quick_limit_s` in its method's `CallCounter`."""
         try:
             counter.succeeded(took_s)
         except Exception as problem:
@@ -101,7 +101,7 @@ class CountedCall(Observation):
             Observation.begin(self, only)
 
     def replied(self) -> None:
-        """Count the outcome now, so that a client that reads slowly does not add to the duration."""
+        """Count the call as finished once its reply is queued, so that a slow reader does not add to its duration."""
         begun, self.begun = self.begun, ()
         self.end()
         self.begun, self.counter = begun, None

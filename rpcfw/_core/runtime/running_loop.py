@@ -28,7 +28,7 @@ _PLAIN = ("asyncio", "uvloop")
 
 
 def mark_of_thread() -> ThreadMark:
-    """Return the `ThreadMark` lock that identifies the current thread."""
+    """Return a per-thread lock that serves as a cheap way to test later whether code runs in this same thread."""
     mark: ThreadMark = getattr(_here, "mark", NO_THREAD)
     if not mark._is_owned():
         mark = _here.mark = threading.RLock()

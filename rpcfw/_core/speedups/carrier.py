@@ -61,7 +61,7 @@ def _current_task() -> asyncio.Task[Any] | None:
 
 
 def list_current_task() -> None:
-    """Make `asyncio.all_tasks()` include the current task, even if it is a carrier whose handler has not suspended.
+    """Make `asyncio.all_tasks()` include the current task, even if it is an unregistered, reusable handler task.
 
     asyncio finds tasks by calling weak references, so this adds a callable that returns the current task. Registering
     each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes

@@ -143,12 +143,12 @@ class Splitter:
         raise NotImplementedError
 
     def _within(self, header: Header, body: bytes, handlers: OnFrames) -> int:
-        """Handle a complete frame that is a chunk, or that arrives while chunked messages are in progress."""
+        """Handle a frame that is part of a message split over several frames, or that arrives between such parts."""
         raise NotImplementedError
 
 
 class PollPause:
-    """The state of a `BusyPoller` that is checked on every read and write while polling is paused.
+    """The countdown that tells a paused `BusyPoller` when to consider busy-polling for I/O again.
 
     Attributes:
         left: the number of writes remaining before the poller checks whether to resume polling.
@@ -294,7 +294,7 @@ class WriteBatcher:
 
 
 class PendingDeposits:
-    """The part of a `RetryBudget` that every call updates. It is separate so that the compiled core can update it.
+    """Counts the calls that have yet to be credited to a `RetryBudget`, in a form that the C extension can update.
 
     Attributes:
         untold: the number of calls that have not been credited to the retry budget yet.
@@ -306,7 +306,7 @@ class PendingDeposits:
 
 
 class Pool:
-    """The part of a `Channel` that the compiled core reads.
+    """The base class of the `Channel` connection pool, with the attributes that the C extension reads.
 
     Attributes:
         sole: the pool's only connection. Set only if the pool size is 1 and the connection accepts calls.
@@ -318,7 +318,7 @@ class Pool:
 
 
 class NodeLoad:
-    """The part of a node's `Statistics` that each call reads or changes."""
+    """The load statistics of one server that the load balancer reads or updates on every call."""
 
     __slots__ = ("_bucket_ends", "consecutive_failures", "decay_s", "in_flight", "peak_s", "seen_at", "successes",
                  "total_s")  # fmt: skip
@@ -361,7 +361,7 @@ def record_success(statistics: Any, now: float, latency_s: float) -> None:
 
 
 class Stub:
-    """The fields of a stub that each call reads."""
+    """The base class of client proxies for a service, with the attributes that are read on every call."""
 
     __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_named_calls",
                  "_reply_metadata", "_route", "_thread", "_timeout_s")  # fmt: skip
@@ -379,7 +379,7 @@ class Stub:
 
 
 class Caller:
-    """The part of a client connection that every call uses. `ClientRequests.begin` is the pure Python version."""
+    """The base class of a client connection, with the state needed to send a request from the C extension."""
 
     _idle_since: float
     """The time at which the last call ended."""

@@ -20,12 +20,12 @@ _JSON = {code: f"\\u{code:04x}" for code in _UNSAFE}
 
 
 def as_text(text: str) -> str:
-    """Escape text that may have several lines."""
+    """Escape the control characters in untrusted text for a terminal, keeping its line breaks."""
     return text.replace("\r\n", "\n").translate(_TEXT)
 
 
 def as_line(text: str) -> str:
-    """Escape text for a single line."""
+    """Escape the control characters in untrusted text, including line breaks, so that it prints as one line."""
     return text.translate(_LINE)
 
 
@@ -35,5 +35,5 @@ def as_cell(text: str) -> str:
 
 
 def as_json(document: str) -> str:
-    """Escape a JSON document without changing its values."""
+    """Escape the control characters in a JSON document for a terminal, without changing the values it parses to."""
     return document.translate(_JSON)

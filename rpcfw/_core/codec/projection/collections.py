@@ -22,7 +22,7 @@ Make = Callable[[Any], Projection]
 
 
 def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Initialize the projection of a list, a set or a variable-length tuple."""
+    """Set up a `Projection` to strip undeclared fields from the items of a list, set or variable-length tuple."""
     made.form = "array"
     look: Look | None = None
     made.reduce = _items_of
@@ -36,7 +36,7 @@ def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def _look_at_items(item: Projection) -> Look:
-    """Return a function that checks the items of a collection.
+    """Return a function that tests whether every item of a collection can be encoded without stripping fields.
 
     The check is faster if all items must be of a single class with no nested objects.
     """
@@ -59,7 +59,7 @@ def _look_at_items(item: Projection) -> Look:
 
 
 def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Initialize the projection of a fixed-length tuple."""
+    """Set up a `Projection` to strip undeclared fields from each element of a fixed-length tuple."""
     made.form = "array"
     parts = [(place, of(part)) for place, part in enumerate(arguments) if holds_messages(part)]
 
@@ -77,7 +77,7 @@ def fill_tuple(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def fill_map(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
-    """Initialize the projection of a dict."""
+    """Set up a `Projection` to strip undeclared fields from the entries of a dict."""
     made.form = "map"
     look: Look | None = None
     made.reduce = _map_of

@@ -19,7 +19,7 @@ _MAX_CACHED = 4096
 
 
 def projection_of(declared: Any) -> Projection:
-    """Return the projection of a declared type. Equal types share one projection."""
+    """Return the cached `Projection` that strips the fields that a type does not declare from outgoing values."""
     maker = _Maker()
     made = maker.of(declared)
     if len(_known) + len(maker.made) > _MAX_CACHED:
@@ -29,13 +29,13 @@ def projection_of(declared: Any) -> Projection:
 
 
 class _Maker:
-    """Builds projections. A projection is not visible to other threads until it is complete."""
+    """Builds the `Projection` objects that strip undeclared fields. Other threads only see finished ones."""
 
     def __init__(self) -> None:
         self.made: dict[Any, Projection] = {}
 
     def of(self, declared: Any) -> Projection:
-        """Return the projection of a type. It may still be incomplete if the type is recursive."""
+        """Look up or build the `Projection` (field filter) for a type. For a recursive type, it may be unfinished."""
         if is_encoded(declared):
             return _encoded(declared)
         declared = bare(declared)

@@ -14,7 +14,7 @@ Look = Callable[[Any], bool]
 
 
 class Projection:
-    """Determines how values of one declared type are sent.
+    """Strips the fields that a type does not declare, such as those added by a subclass, before a value is sent.
 
     Attributes:
         looks: The classes that can be encoded directly. Each maps to a check that the value must pass, or to None.
@@ -53,7 +53,7 @@ class Projection:
 
     @property
     def only(self) -> type | None:
-        """The class that can be encoded directly without a check, if there is exactly one."""
+        """The class whose instances never have fields to strip, if the declared type has exactly one such class."""
         return (
             next((cls for cls, look in self.looks.items() if look is None), None)
             if len(self.looks) == 1
@@ -66,20 +66,20 @@ class Projection:
         return isinstance(self.looks, Everything)
 
     def passes(self, value: Any) -> bool:
-        """Return whether a value can be encoded directly."""
+        """Return whether a value can be encoded as it is, without first stripping undeclared fields."""
         look = self.looks.get(type(value), refuse)
         return look is None or look(value)
 
 
 class Everything(dict[type, Any]):
-    """The table of checks for a type that accepts any value. No class needs a check."""
+    """A stand-in for `Projection.looks` that lets instances of every class be encoded as they are, as for `Any`."""
 
     def get(self, key: type, default: Any = None) -> None:
         """Return None, because no class needs a check."""
 
 
 def refuse(value: Any) -> bool:
-    """Return False. Used as the check for undeclared classes, which can never be encoded directly."""
+    """Always return False, meaning that an object of an unexpected class must be converted before it is encoded."""
     return False
 
 
@@ -93,7 +93,7 @@ _SINGLE = tuple({cls for classes in SCALARS.values() for cls in classes})
 
 
 def holds_messages(declared: Any) -> bool:
-    """Return whether a type contains message classes, or encoded types such as `Base64Bytes`."""
+    """Return whether a type contains classes with fields, such as dataclasses, or types like `Base64Bytes`."""
     return any(sort_of(get_origin(part) or part) for part in parts_of(declared)) or holds_encoded(declared)
 
 
@@ -121,7 +121,7 @@ Part = tuple[Callable[[Any], Any], Projection]
 
 
 def look_at(parts: Sequence[Part]) -> Look:
-    """Return a function that checks several parts of a value."""
+    """Return a function that tests whether the given fields of an object can all be encoded without conversion."""
 
     def look(value: Any) -> bool:
         for get, part in parts:

@@ -26,7 +26,7 @@ from rpcfw._core.codec.unset import with_marks
 
 
 def fill_class(made: Projection, declared: Any, cls: Any, of: Callable[[Any], Projection]) -> None:
-    """Initialize the projection of a message class.
+    """Set up a `Projection` to send only the fields that a dataclass, pydantic model or similar class declares.
 
     The checks are set first, as a field may refer to the class itself.
     """
@@ -134,7 +134,10 @@ class _Record:
         return {**self._tag, **given} if self._tag else given
 
     def _reduce_model(self, value: Any) -> Any:
-        """Serialize the fields with pydantic. A custom serializer can change the form of a field or the model."""
+        """Serialize a pydantic model, and strip undeclared fields from the objects nested in it.
+
+        Output of a custom pydantic serializer that no longer matches the declared type is left as it is.
+        """
         packed = packer_of(self._cls)(value)
         if not isinstance(packed, dict):
             return packed
@@ -181,7 +184,10 @@ class _Record:
         return given
 
     def _read_foreign(self, value: Any) -> dict[str, Any] | None:
-        """Return the fields of a mapping or sequence, or None if they should be read as attributes."""
+        """Read field values from a dict or sequence that was passed in place of an instance of the declared class.
+
+        Return None if the fields should be read as attributes instead.
+        """
         cls, fields = self._cls, self._fields
         if isinstance(value, Mapping):
             if self._aliases:

@@ -12,7 +12,7 @@ from rpcfw._core.codec.structure import sort_of
 
 
 def fill_union(made: Projection, members: Sequence[Projection]) -> None:
-    """Initialize the projection of a union from the projections of its members."""
+    """Set up a `Projection` to strip undeclared fields from a value according to the union member that it matches."""
     if any(member.is_open for member in members):  # such as Any | None
         made.looks = Everything()
         return

@@ -17,7 +17,7 @@ from rpcfw._core.interface.versions.members import Owner
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Refusal:
-    """A value that one side may send and the other side rejects.
+    """An incompatibility between a client's and a server's method: a value that one may send and the other rejects.
 
     Attributes:
         text: A description of the value and of which side rejects it.

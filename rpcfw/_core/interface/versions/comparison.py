@@ -237,7 +237,9 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 
 
 def _tags(old: Schema, new: Schema) -> Drift | None:
-    """Return the difference between the tags of two classes outside a union, or None.
+    """Compare the union tags (discriminator fields) of a class's old and new versions when it is used outside a union.
+
+    Return None if there is no difference to report.
 
     A class that is sent as a map can still be decoded if the tag field is missing or unexpected.
     """

@@ -68,7 +68,7 @@ def drifts_of_members(
 
 
 def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: Schema) -> list[Drift]:
-    """Return the differences in the names of fields that are sent by position."""
+    """Compare the field names in two versions of a class that is sent as an array, and return the differences."""
     names = [[field["name"] for field in version["fields"]] for version in (old, new)]
     moved = [(was["name"], now["name"]) for was, now in pairs if was["name"] != now["name"]]
     if not any(was in names[1] or now in names[0] for was, now in moved):
