@@ -71,7 +71,7 @@ class MethodCodec:
 
     @property
     def observed(self) -> Self:
-        """A copy of this codec for observed calls. `is_plain` is False in the copy, so observers see every reply."""
+        """A copy of this codec without the reply fast path, so that metrics and tracing observers see every reply."""
         if self._observed is None:
             self._observed = copy.copy(self)
             self._observed.is_plain = False

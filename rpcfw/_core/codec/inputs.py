@@ -156,7 +156,7 @@ class UnsetFields(_Walker):
         self._defaults: dict[tuple[int, bool], bytes | None] = {}
 
     def __call__(self, value: Any) -> Any:
-        """Return the validated value."""
+        """Validate decoded data with pydantic, leaving fields that the sender did not set out of `model_fields_set`."""
         result = self._validate(self._walk(self._schema, value))
         self._forget(result, value)
         return result
