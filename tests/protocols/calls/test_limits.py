@@ -453,7 +453,7 @@ RULES = {
         lambda peer: (
             frame(REQUEST, END, peer.method("flood"), 5, 0, b"\x81\xa4size\x05") + frame(CREDIT, 0, 0, 5, U32)
         ),
-        "at most 2,147,483,648 is allowed",
+        "must not exceed 2,147,483,648",
     ),
     "no credit left": (
         lambda peer: (
