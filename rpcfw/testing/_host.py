@@ -31,7 +31,7 @@ class Crashed(Exception):
 
 
 class PowerLoss(asyncio.CancelledError):
-    """Raised to abort code that has reached a crash point.
+    """Raised by `crash_point` to abort the running code when its simulated host is set to crash there.
 
     Any cleanup code that runs as the stack unwinds cannot affect the disk or the network.
     """
@@ -47,15 +47,15 @@ class Watcher(Protocol):
         """Handle an error raised by a host's main function."""
 
     def raised(self, host: str, error: BaseException) -> None:
-        """Handle an undeclared error raised by a handler on a host."""
+        """Handle an exception that an RPC method on a host raised but did not declare."""
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that sends call attempts for a client on a host."""
+        """Wrap the function that sends an RPC client's requests, so that the simulation can duplicate them."""
         ...
 
 
 class Life:
-    """One run of a host, from a start to the next crash. It owns the tasks, timers and callbacks of that run.
+    """The state of a simulated host from one boot to the next crash, including its tasks, timers and callbacks.
 
     Attributes:
         host: the host.
@@ -83,26 +83,26 @@ class Life:
         return self.host.name
 
     def reach(self, point: str) -> None:
-        """Notify the host that its code has reached a `crash_point`."""
+        """Crash the host if `Host.crash_at` was called for this crash point name."""
         if not self.dead and point in self.host._armed:
             self.host.reach(point)
 
     def raised(self, error: BaseException) -> None:
-        """Report an undeclared error raised by a handler on the host."""
+        """Tell the simulation that an RPC method raised an undeclared exception, unless the host has crashed."""
         if not self.dead:
             self.host.raised(error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that sends call attempts for a client on this host."""
+        """Wrap the function that sends an RPC client's requests, so that the simulation can duplicate them."""
         return self.host.around_attempts(handler, client)
 
     def local(self, true_s: float, /) -> float:
-        """Convert a global time to the host's local time."""
+        """Convert a time on the simulation's clock to the time on this host's clock, which may drift."""
         host = self.host
         return host._local_from + (true_s - host._true_from) * host._rate
 
     def true(self, local_s: float, /) -> float:
-        """Convert the host's local time to a global time."""
+        """Convert a time on this host's clock, which may drift, to the time on the simulation's clock."""
         return self.host.true(local_s)
 
 
@@ -159,11 +159,11 @@ class Host:
     # ------------------------------------------------------------------------------------------- the clock
 
     def local(self, true_s: float) -> float:
-        """Convert a global time to this host's local time."""
+        """Convert a time on the simulation's clock to the time on this host's clock, which may drift."""
         return self._local_from + (true_s - self._true_from) * self._rate
 
     def true(self, local_s: float) -> float:
-        """Convert this host's local time to a global time."""
+        """Convert a time on this host's clock, which may drift, to the time on the simulation's clock."""
         return self._true_from + (local_s - self._local_from) / self._rate
 
     def drift(self, rate: float) -> None:
@@ -264,7 +264,7 @@ class Host:
         return crashed
 
     def reach(self, point: str) -> None:
-        """Called when the host's code reaches a crash point. Raises `PowerLoss` if `crash_at` armed that point."""
+        """Raise `PowerLoss` if `crash_at` was called for this point. Called by `crash_point` in the host's code."""
         waiting = [crashed for crashed in self._armed.pop(point, ()) if not crashed.done()]
         life = self._life
         if life is None or not waiting:
@@ -275,11 +275,11 @@ class Host:
         raise PowerLoss(point)
 
     def raised(self, error: BaseException) -> None:
-        """Report an undeclared error raised by a handler on this host."""
+        """Tell the simulation that an RPC method on this host raised an exception that it does not declare."""
         self._watcher.raised(self.name, error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that sends call attempts for a client on this host."""
+        """Wrap the function that sends an RPC client's requests, so that the simulation can duplicate them."""
         return self._watcher.around_attempts(handler, client)
 
     def _crash_at_point(self, waiting: list[asyncio.Future[None]]) -> None:

@@ -32,7 +32,7 @@ _LIBRARY_PATHS = (str(Path(__file__).parents[1]), sysconfig.get_path("stdlib"), 
 
 
 class ScenarioError(ValueError):
-    """Raised when a target does not refer to a valid scenario."""
+    """Raised when a `module:function` or `file.py:function` string does not name a valid test scenario."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,13 +60,13 @@ class SeedOutcome:
 
 
 class Played(NamedTuple):
-    """A finished run: its simulation, including the trace, and its error if it failed."""
+    """The result of running a scenario: the `Simulation` with its trace, and the exception if it failed."""
 
     simulation: Simulation
     error: BaseException | None
 
     def outcome(self) -> SeedOutcome:
-        """Return the outcome of the run, without references to the simulation."""
+        """Return a `SeedOutcome` that summarizes the run and holds no references to the simulation."""
         trace = self.simulation.trace
         error = None if self.error is None else in_words(self.error)
         return SeedOutcome(

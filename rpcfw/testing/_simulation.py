@@ -144,7 +144,7 @@ class Simulation:
         self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
-        """Disarm a host's crash points. If the host is down, restart it and return True."""
+        """Cancel a host's pending `crash_at` requests. If the host is down, restart it and return True."""
         for crashed in self._waiting.pop(host, ()):
             crashed.cancel()
         was_down = not self.hosts[host].is_up
@@ -191,7 +191,7 @@ class Simulation:
         self._duplicates.probability, self._duplicates.after_s = probability, after_s
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap the handler that sends a client's call attempts, so that `duplicate_calls` can duplicate them."""
+        """Wrap the function that sends an RPC client's requests, so that `duplicate_calls` can send them twice."""
         return self._duplicates.around_attempts(handler, client)
 
     def record(self, kind: str, host: str, text: str = "") -> None:
@@ -209,7 +209,7 @@ class Simulation:
             self._failure.set_result(error)
 
     def raised(self, host: str, error: BaseException) -> None:
-        """Fail the run if a handler's undeclared error matches `fails_on`."""
+        """Fail the simulation if an undeclared exception from an RPC method is one of the types in `fails_on`."""
         if isinstance(error, self.fails_on):
             self.failed(host, error)
 

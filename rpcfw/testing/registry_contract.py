@@ -86,7 +86,7 @@ async def a_watch_shows_what_is_offered(place: Offers) -> None:
 
 
 async def a_watch_shows_each_change(place: Offers) -> None:
-    """Check that adding, removing and reweighting a server each yield a full snapshot."""
+    """Check that a watch yields the full list of servers whenever one is added, removed or changes weight."""
     one, two = _plain(7001, 100), _plain(7002, 7)
     await place.offer(ORDERS, [one])
     async with watching(place) as (_, watch):
@@ -235,7 +235,7 @@ async def a_slow_watcher_sees_the_last_state(place: Place) -> None:
 
 
 async def two_watchers_see_the_same(place: Place) -> None:
-    """Check that two watches of one registry are independent."""
+    """Check that two watches on the same registry each receive updates independently."""
     entry = registration()
     async with watching(place) as (registry, one):
         other = Watch(place, registry)

@@ -113,7 +113,7 @@ class Sweep:
         return max(0.0, self.limit_s - longest_s) + _LATE_S
 
     def _fill(self) -> bool:
-        """Start workers as needed, and return whether any worker is running a seed."""
+        """Start worker processes for the remaining seeds, and return whether any worker is busy."""
         while len(self._workers) < self.jobs and (seed := next(self._seeds, None)) is not None:
             worker = _Worker(self.target)
             worker.begin(seed)
@@ -146,7 +146,7 @@ def check_same(target: str, *seeds: int) -> list[SeedOutcome]:
 def _play_twice(
     target: str, seeds: Sequence[int], traces: str | None = None
 ) -> tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]]:
-    """Run the seeds in two processes and return the outcomes from each."""
+    """Run the scenario with each seed in two separate processes, and return both sets of outcomes."""
     with contextlib.ExitStack() as ends:
         workers = [_Worker(target, hash_seed, traces and traces + hash_seed) for hash_seed in _HASH_SEEDS]
         for worker in workers:
@@ -197,11 +197,11 @@ class _Worker:
 
     @property
     def is_fit(self) -> bool:
-        """Whether the worker can run another seed."""
+        """Whether the worker process is alive and has not reached its limit of runs."""
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
     def begin(self, seed: int) -> None:
-        """Send a seed to the worker, which may still be starting."""
+        """Tell the worker process to run the scenario with this seed. The process may still be starting."""
         self.seed = seed
         self._began_s = time.monotonic()
         with contextlib.suppress(BrokenPipeError):  # `take` reports that the worker died
@@ -226,7 +226,7 @@ class _Worker:
         return SeedOutcome(**message)
 
     def outcome(self) -> SeedOutcome:
-        """Wait for the outcome of the current seed."""
+        """Wait for the worker process to finish its simulation, and return the outcome."""
         while (outcome := self.take()) is None:
             pass
         return outcome
@@ -269,7 +269,7 @@ def _starting(hash_seed: str | None) -> Iterator[None]:
 
 
 def _serve(connection: Connection, target: str, trace: str | None) -> None:
-    """Run seeds in a worker process until the parent closes the pipe."""
+    """The main loop of a worker process: run the scenario with each seed received until the pipe closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent, which kills this process
     try:
         scenario = find(target)

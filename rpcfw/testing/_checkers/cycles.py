@@ -23,7 +23,7 @@ FLOW = WW | WR | RT
 
 
 class CycleKind(enum.StrEnum):
-    """The types of cycles, from most to least severe."""
+    """The types of dependency cycle that make transactions non-serializable, from most to least severe."""
 
     G0 = "G0"
     G1C = "G1c"
@@ -41,7 +41,7 @@ class Cycle:
 
 
 class Graph:
-    """A dependency graph with numbered nodes. Two nodes can be connected by one edge of each type."""
+    """A directed graph of dependencies between numbered transactions. A pair can have one edge of each type."""
 
     def __init__(self, size: int) -> None:
         self.after: list[dict[int, int]] = [{} for _ in range(size)]

@@ -218,7 +218,7 @@ class History:
 
 
 def freeze(value: Any) -> Hashable:
-    """Return a hashable equivalent of a value. Lists become tuples, and dicts become sets of pairs."""
+    """Convert a JSON value to a hashable one. Lists become tuples, and dicts become sets of key-value pairs."""
     if isinstance(value, list | tuple):
         frozen = tuple(value)
         try:

@@ -133,7 +133,7 @@ _MAX_SHOWN = 30
 
 
 def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int) -> Counterexample:
-    """Build a counterexample: find the shortest invalid prefix, then drop the operations that are not needed."""
+    """Reduce a non-linearizable history to a counterexample that contains only the conflicting operations."""
     budget = [max_steps]
 
     def wrong(known: list[Operation], free: list[Operation]) -> bool:
@@ -176,7 +176,7 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
 def _prefix(
     part: list[Operation], by_return: list[Operation], count: int
 ) -> tuple[list[Operation], list[Operation]]:
-    """Return the history up to the `count`-th return, as its completed and its unknown operations.
+    """Return the completed and the pending operations at the moment when `count` operations have returned.
 
     The completed operations are sorted by return time.
     """

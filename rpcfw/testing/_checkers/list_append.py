@@ -19,7 +19,7 @@ from rpcfw.testing._checkers.transactions import Key, Step, describe, read_steps
 
 
 class Kind(enum.StrEnum):
-    """The type of an anomaly."""
+    """The type of a transaction isolation anomaly, such as a lost update."""
 
     G0 = "G0"
     G1A = "G1a"
@@ -113,7 +113,7 @@ def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> 
 
 @dataclass(slots=True)
 class _Read:
-    """A transaction's read of a key: the version it started from, and the whole list including its own appends."""
+    """A transaction's read of a list, stored both with and without the elements it appended itself."""
 
     reader: int
     version: tuple[Hashable, ...]
@@ -122,7 +122,7 @@ class _Read:
 
 @dataclass(slots=True)
 class _KeyRecord:
-    """The reads, writers and version order of one key."""
+    """The transactions that read or appended to one key's list, and the order of the list's elements."""
 
     reads: list[_Read] = field(default_factory=list)
     writer: dict[Hashable, int] = field(default_factory=dict)
@@ -131,7 +131,7 @@ class _KeyRecord:
 
 
 class _Check:
-    """The state of one check. Transactions are identified by their position in the history."""
+    """Checks one history for serializability. Transactions are identified by their position in the history."""
 
     def __init__(self, operations: list[Operation], strict: bool) -> None:
         self.operations = operations
@@ -207,7 +207,7 @@ class _Check:
                     self.committed[pending.pop(element)] = True
 
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
-        """Derive the version order of a key from its longest read. Returns False if an element occurs twice."""
+        """Infer the order of appends to a key from the longest list read. Returns False if an element repeats."""
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
         for read in record.reads:
@@ -245,7 +245,7 @@ class _Check:
         return True
 
     def _depend(self, key: Key, record: _KeyRecord) -> None:
-        """Add the dependencies between transactions that the key's version order implies."""
+        """Add edges to the dependency graph between the transactions that read or appended to a key."""
         place = {element: at for at, element in enumerate(record.order)}
         self._check_parts(key, record, place)
         chain = [(e, record.writer[e]) for e in record.order if e in record.writer]

@@ -41,7 +41,7 @@ class Model(Protocol):
 
 
 class _Configuration(NamedTuple):
-    """A search state: the operations that have been ordered so far, and the resulting model state.
+    """A state of the linearizability search: the operations ordered so far, and the object's resulting state.
 
     Known operations with an index below `base` are all ordered. The bit mask `window` marks the later known operations
     that are ordered, and `taken` marks the ordered operations with an unknown outcome. If the most recently ordered
@@ -57,7 +57,7 @@ class _Configuration(NamedTuple):
 
 
 class Search:
-    """An iterative depth-first search for a valid order of operations.
+    """A depth-first search for a sequential order of concurrent operations that explains their results.
 
     Three rules keep the set of visited configurations small. A configuration is skipped if it has already failed with
     a subset of its unknown operations. A read-only operation is ordered as soon as possible. An unknown operation is
@@ -123,7 +123,7 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """Return the known operations that can be ordered next, and a time limit for unknown operations.
+        """Return the completed operations that could come next in the order, and a cutoff time for the others.
 
         An operation with an unknown outcome can only come next if it was called by that time.
         """

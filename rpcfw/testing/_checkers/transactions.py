@@ -13,7 +13,7 @@ Step = tuple[str, Key, Any]
 
 
 def read_steps(operation: Operation) -> list[Step]:
-    """Return the steps of a transaction. If the transaction did not succeed, only its appends are returned."""
+    """Return a transaction's reads and appends, or only its appends if it did not succeed."""
     if operation.op == "append" and len(operation.args) == 1:
         return [("append", freeze(operation.key), freeze(operation.args[0]))]
     if operation.op == "read" and not operation.args:

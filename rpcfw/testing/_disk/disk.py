@@ -33,10 +33,10 @@ class _NameChange(NamedTuple):
 
 
 class SharedFile(Protocol):
-    """State that is shared by all connections to an open file."""
+    """State shared by all database connections to one simulated file, such as SQLite's locks."""
 
     def power_lost(self) -> None:
-        """Handle a power loss, before the host's objects are discarded."""
+        """Handle a simulated power loss. Called before the crashed host's Python objects are destroyed."""
         ...
 
     def close(self) -> None:
@@ -91,7 +91,7 @@ class Disk:
         self._unsynced: list[_NameChange] = []
 
     def mounted(self, usable: Callable[[], bool]) -> Disk:
-        """Return a view of this disk that only works while `usable` returns True."""
+        """Return a proxy for this disk that raises `OSError` on access when `usable()` returns False."""
         return _Mounted(self, usable)
 
     def open(self, name: str, *, create: bool = True) -> SimFile:
@@ -179,7 +179,7 @@ class Disk:
         return lost
 
     def close(self) -> None:
-        """Close all shared files when the simulation ends.
+        """Close the database connections to this disk's files when the simulation ends.
 
         C extensions may hold references to these files that the garbage collector cannot see.
         """
@@ -199,7 +199,7 @@ class Disk:
             raise OSError(errno.EIO, "the host of this disk has crashed and is still down", name)
 
     def lies(self) -> bool:
-        """Decide at random whether the current sync is silently skipped."""
+        """Return True, with probability `fsync_lies`, if an fsync should succeed without saving anything."""
         return self.fsync_lies > 0 and self._rng.random() < self.fsync_lies
 
     def begin(self, call: DiskCall, name: str = "", size: int = 0) -> None:
@@ -221,7 +221,7 @@ class Disk:
         return self.conditions.draw(step, self._rng)
 
     def give_up(self, inode: Inode) -> None:
-        """Discard some of a file's unsynced changes after a failed sync."""
+        """Simulate a failed fsync, after which some of the file's pending writes never reach the disk."""
         inode.give_up(self._rng)
 
     def _find(self, name: str) -> Inode:
@@ -244,7 +244,7 @@ class Disk:
 
 
 class _Mounted(Disk):
-    """A view of a disk that stops working when its host next crashes."""
+    """A proxy for a simulated disk that raises `OSError` on access once its host has crashed or stopped."""
 
     __slots__ = ("_usable",)
 

@@ -60,7 +60,7 @@ class Inode:
         self.unsynced: list[Change] = []
 
     def change(self, change: Change) -> None:
-        """Apply a change to the cached contents."""
+        """Apply a write or truncation to the file's page cache, without making it durable."""
         change.apply(self.cached)
         self.unsynced.append(change)
         if len(self.unsynced) > WRITEBACK_CHANGES:
@@ -104,7 +104,7 @@ class Inode:
         return losses
 
     def rot(self, rng: random.Random, chance: float) -> list[str]:
-        """Flip one bit in each durable sector with the given probability, and return descriptions of the flips."""
+        """Simulate bit rot: flip a bit in each stored sector with the given probability, and describe each flip."""
         content = self.durable
         flipped: list[str] = []
         if chance > 0:
@@ -117,7 +117,7 @@ class Inode:
 
 
 def _cut(write: Write, rng: random.Random) -> int:
-    """Return how many bytes of a torn write survive: at least one, but not all."""
+    """Choose how many bytes of a write survive when a crash interrupts it: at least one, but not all."""
     end = write.offset + len(write.data)
     sectors = range(write.offset // SECTOR_BYTES + 1, (end - 1) // SECTOR_BYTES + 1)
     if sectors and rng.random() < 0.5:

@@ -232,7 +232,7 @@ class _Database(_File, apsw.VFSFile):
 
 
 class _Sharing:
-    """An empty real file that SQLite locks on behalf of a simulated database file.
+    """An empty file on the real disk that provides SQLite's file locks for a simulated database.
 
     This object also tracks the connections to that database.
     """

@@ -45,7 +45,7 @@ class SimStorage(SteppedStorage):
         return await done
 
     def _run_next_step(self) -> None:
-        """Run the next step of the oldest queued operation, and schedule the following step."""
+        """Perform the next disk access of the oldest queued storage operation, and schedule the one after it."""
         while self._waiting:
             steps, done = self._waiting[0]
             try:

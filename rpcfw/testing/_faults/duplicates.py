@@ -50,7 +50,7 @@ class Duplicates:
         self._is_sender = False
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
-        """Wrap a new client's attempt handler so that its calls can be duplicated."""
+        """Wrap the function that sends a client's requests, so that some requests are sent twice."""
         if self._is_sender or not isinstance(handler, RetryableHandler):
             return handler
         return _RepeatedAttempts(handler, client, self)
@@ -92,7 +92,7 @@ class Duplicates:
 
 
 class _RepeatedAttempts(RetryableHandler):
-    """A client's attempt handler that sends each call attempt and duplicates some attempts at random."""
+    """Sends a client's requests, and sends a random share of them twice to simulate duplicate delivery."""
 
     def __init__(self, handler: RetryableHandler, client: Client, duplicates: Duplicates) -> None:
         self._attempt = handler.attempt
@@ -115,7 +115,7 @@ class _RepeatedAttempts(RetryableHandler):
         return self._attempt(sent, recover_first)
 
     def _duplicate(self, call: Call, peer: str) -> None:
-        """Duplicate a call that is being sent."""
+        """Send a second copy of a request to the server at `peer`."""
         metadata = call.metadata
         # Like `Retry`, include the ID of the server's reply cache, so that a restarted server rejects the call.
         if KEY in metadata and MEMORY not in metadata:
@@ -137,7 +137,7 @@ class _RepeatedAttempts(RetryableHandler):
 
 
 class _SentCall:
-    """A traffic observer that records the first peer that a call is sent to.
+    """Observes an outgoing call to find out which server it goes to, so that a duplicate can be sent there.
 
     It forwards all events to the call's original traffic observer.
     """

@@ -82,7 +82,7 @@ Cluster = FaultTarget
 
 
 class FaultTargetWithPoints(FaultTarget, Protocol):
-    """A cluster that supports crashing a host at a named `crash_point`."""
+    """A cluster whose hosts can be made to crash when their code calls `crash_point` with a given name."""
 
     def crash_at(self, host: str, point: str) -> None:
         """Crash a host when its code next reaches the given crash point.
@@ -92,12 +92,12 @@ class FaultTargetWithPoints(FaultTarget, Protocol):
         ...
 
     async def pass_points(self, host: str) -> bool:
-        """Disarm a host's crash points. If the host crashed at one of them, restart it and return True."""
+        """Cancel a host's pending `crash_at` requests. If one already crashed it, restart it and return True."""
         ...
 
 
 class FaultTargetWithDuplicates(FaultTarget, Protocol):
-    """A cluster that supports "duplicate" faults."""
+    """A cluster that can deliver calls twice, to simulate duplicate requests."""
 
     def duplicate_calls(self, probability: float) -> None:
         """Deliver calls twice with this probability. Pass 0 to stop."""
@@ -137,7 +137,7 @@ def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
 
 
 class _Injection:
-    """The state of one schedule run: the active faults and their combined effect on the cluster.
+    """Tracks which faults of a running schedule are active, and applies them to the cluster.
 
     A host stays down or paused while any fault requires it. If two faults set a value, the later one applies.
     """

@@ -130,7 +130,7 @@ class Fault:
 
     @property
     def victims(self) -> frozenset[str]:
-        """The affected hosts. For a partition, this is the smaller group."""
+        """The hosts that count as unavailable or degraded by this fault. For a partition, the smaller group."""
         if self.kind in _BETWEEN:
             one, other = self.groups
             return frozenset(one if len(one) <= len(other) else other)
@@ -188,7 +188,7 @@ class Schedule:
         return cls(tuple(faults))
 
     def at_points(self, rng: random.Random, points: Sequence[str]) -> Schedule:
-        """Return a copy of the schedule in which about half of the crashes happen at a crash point.
+        """Return a copy in which about half of the crashes wait until the host's code calls `crash_point`.
 
         Each crash point is chosen at random from the given ones.
         """

@@ -137,7 +137,7 @@ def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
 
 
 def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
-    """Round the start times of all faults to as few digits as possible."""
+    """Round the start times of all faults to the fewest decimal places that still reproduce the failure."""
     for digits in _DIGITS:
         simpler = tuple(dataclasses.replace(fault, at_s=_floor(fault.at_s, digits)) for fault in faults)
         if oracle.ask(simpler):
@@ -146,7 +146,7 @@ def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
 
 
 def _rounder(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Round the start time and the duration of one fault."""
+    """Round down one fault's start time and duration, as far as the failure still reproduces."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
         if oracle.ask(_replaced(faults, index, fault)):

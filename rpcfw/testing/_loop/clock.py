@@ -30,11 +30,11 @@ class SimHost(Protocol):
         ...
 
     def local(self, true_s: float, /) -> float:
-        """Convert a global time to this host's local time, which is monotonic."""
+        """Convert a time on the simulation's clock to the time on this host's monotonic clock."""
         ...
 
     def true(self, local_s: float, /) -> float:
-        """Convert this host's local time to a global time, up to rounding."""
+        """Convert a time on this host's clock to the time on the simulation's clock, up to rounding."""
         ...
 
 
@@ -65,7 +65,7 @@ def context_on(host: SimHost | None) -> contextvars.Context:
 
 
 def settle(context: contextvars.Context) -> None:
-    """Assign the current host to a context, unless the context already has a host."""
+    """Store the current simulated host in a `contextvars.Context`, unless the context already has a host."""
     host = current_host()
     if host is not None and _HOST not in context:
         context.run(_HOST.set, host)

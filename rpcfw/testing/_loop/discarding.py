@@ -16,7 +16,7 @@ Step = Callable[[], object]
 
 
 def discard(running: Sequence[Step], kept: list[Any]) -> None:
-    """Close the coroutines, clear the list, and collect everything that was only reachable from them.
+    """Destroy a list of coroutines and other objects without running their `finally` blocks or finalizers.
 
     Unrelated garbage is also discarded without finalizers, so collect it first.
     """
@@ -35,7 +35,7 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
 
 
 def _at_the_limit(steps: Sequence[Step]) -> None:
-    """Run the steps at the recursion limit, where Python cannot enter another Python function."""
+    """Run callables at the recursion limit, so that any Python cleanup code they trigger cannot start."""
     try:
         max((0,), key=_nothing)
     except RecursionError:

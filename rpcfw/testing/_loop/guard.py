@@ -39,7 +39,7 @@ _NEAR_FRAMES = 8
 
 
 class _Call(NamedTuple):
-    """A guarded function or method, with a predicate for calls that are allowed."""
+    """A blocking standard library function to reject in simulations, with a predicate for allowed calls."""
 
     owner: Any
     name: str

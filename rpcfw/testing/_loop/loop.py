@@ -111,7 +111,7 @@ class SimLoop(SimSockets, VirtualLoop):
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Return whether code in this context can still run. Returns False after the context's host has crashed."""
+        """Return False if the `contextvars.Context` belongs to a simulated host that has since crashed."""
         host = host_of(context)
         return host is None or not host.dead
 

@@ -57,7 +57,7 @@ Unsimulated = RealIOError  # the older name
 
 
 def refusing(loop_type: type[T]) -> type[T]:
-    """Decorate a loop class so that every method in `REFUSED` raises `RealIOError` as soon as it is called."""
+    """Decorate an event loop class so that its methods that need real I/O raise `RealIOError`."""
     for name, instead in REFUSED.items():
         setattr(loop_type, name, _refusal(name, instead))
     return loop_type

@@ -22,7 +22,7 @@ _FEW_GENERATORS = 100
 
 
 class SimFuture(asyncio.Future[T]):
-    """A future that gets its hash from the loop when it is first needed."""
+    """A future with a reproducible hash, so that sets of futures iterate in the same order in every run."""
 
     __slots__ = ("_hash",)
     _hash: int
@@ -62,7 +62,7 @@ class SimTask(asyncio.Task[T]):
 
 
 class SimHandlerTask(HandlerTask[T], SimTask[T]):
-    """A handler task that does not start eagerly."""
+    """A task that runs a server's request handler in a simulation, without starting eagerly."""
 
     def _context_to_wait_in(self) -> contextvars.Context:
         return context_on(self.host)  # so that the task does not start while its host is paused

@@ -64,7 +64,7 @@ class SimTimer(asyncio.TimerHandle):
 
 
 class Timers:
-    """All timers of a loop."""
+    """The pending timers of a simulated event loop, in a heap ordered by due time."""
 
     def __init__(self) -> None:
         self.heap: list[tuple[float, int, SimTimer]] = []
@@ -88,7 +88,7 @@ class Timers:
         return heap[0][0] if heap else math.inf
 
     def move_due(self, now: float, ready: deque[asyncio.Handle]) -> None:
-        """Move due timers to the ready queue."""
+        """Move the timers that have expired to the event loop's queue of callbacks to run."""
         heap = self.heap
         while heap and heap[0][0] <= now:
             timer = heapq.heappop(heap)[2]

@@ -106,7 +106,7 @@ class Trace:
             self._update_digest()
 
     def carried(self, kind: str, host: str, text: str, message: int, peer: str) -> None:
-        """Record a message event. This is a faster form of `record(kind, host, text, message=message, peer=peer)`."""
+        """Record that a network message was sent, received or lost. This is a faster special case of `record`."""
         event = (self.recorded, self._now(), kind, host, text, message, peer)
         self._kept.append(event)
         self._unhashed.append(event)
@@ -115,7 +115,7 @@ class Trace:
             self._update_digest()
 
     def _update_digest(self) -> None:
-        """Add pending events to the digest, encoding all of their fields unambiguously."""
+        """Feed the events that have not been hashed yet into the trace's SHA-256 hash."""
         facts = [
             event if len(event) == 7 else (*event[:5], sorted(event[5].items())) for event in self._unhashed
         ]

@@ -203,7 +203,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._ready.extend(self._held.pop(host, ()))
 
     def bury(self, host: SimHost) -> list[asyncio.Handle]:
-        """Permanently stop running a host's code after a power loss. The host must already be `dead`.
+        """Permanently stop running a crashed host's callbacks and timers. `host.dead` must already be True.
 
         Returns the host's handles. Releasing them may run its finalizers, so the caller must discard them.
         """
@@ -301,7 +301,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._now, self._rested_at = due, self.turns
 
     def _handle_busy_loop(self, turns: int) -> None:
-        """Advance the clock, or report a busy wait, after `turns` iterations without waiting."""
+        """Advance the clock or raise `DeadlockError` when the loop has run `turns` iterations without idling."""
         if turns >= _MAX_BUSY_TURNS:
             raise self._deadlock(f"the loop ran {turns} iterations without waiting; a task is in a busy wait")
         self._now += _BUSY_S

@@ -41,7 +41,7 @@ class UdpStack:
         self._stacks = stacks
 
     def power_off(self) -> list[object]:
-        """Drop all endpoints without notifying them, and return them."""
+        """Remove all UDP endpoints after the host crashes, without notifying their protocols, and return them."""
         endpoints = self.ports.clear()
         for endpoint in endpoints:
             endpoint.vanish()

@@ -129,7 +129,7 @@ class SimLink(asyncio.Transport):
             self._call_protocol(self._protocol.pause_writing)
 
     def _drain(self) -> None:
-        """Move as much buffered data as fits into the socket, followed by a pending EOF."""
+        """Move as much of the write buffer as fits into the socket, then half-close it if that was requested."""
         while self._buffer and (room := self._socket.room):
             chunk = self._buffer.popleft()
             if len(chunk) > room:
@@ -192,13 +192,13 @@ class SimLink(asyncio.Transport):
     # ---------------------------------------------------------------------------------------- scheduling
 
     def _wake(self) -> None:
-        """Schedule the next protocol callback. This can be called from any context."""
+        """Schedule the delivery of pending socket events to the asyncio protocol. Safe to call from any context."""
         if not self._scheduled and self._protocol is not None:
             self._scheduled = True
             self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
-        """Run the next protocol callback."""
+        """Notify the asyncio protocol of the next socket event, such as a new connection, data or a close."""
         self._scheduled = False
         if not self._connection_made_called:
             self._make()

@@ -78,7 +78,7 @@ class Parcel:
 
 @dataclasses.dataclass(slots=True)
 class Trip:
-    """The departure and arrival times of a packet, in seconds of global time."""
+    """The times at which a packet leaves its sender and reaches its receiver, on the simulation's clock."""
 
     departs: float
     arrives: float
@@ -163,17 +163,17 @@ class Medium:
         return self.now()
 
     def later(self, delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        """Schedule a callback after a delay in global time, outside any host."""
+        """Schedule a callback after a delay on the simulation's clock. Host crashes do not affect it."""
         return self.at_time(self.now() + delay_s, callback, *args)
 
     def at_time(self, when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        """Schedule a callback at a global time, outside any host."""
+        """Schedule a callback at a time on the simulation's clock. Host crashes do not affect it."""
         if self._loop is None:
             self._settle()
         return self._call_at(when_s, callback, *args)
 
     def soon(self, callback: Callable[[], object]) -> None:
-        """Schedule a callback for the next loop iteration, outside any host."""
+        """Schedule a callback for the next event loop iteration. Host crashes do not affect it."""
         self.loop.call_soon(callback, context=Context())
 
     # --------------------------------------------------------------------------------------------- trips

@@ -8,7 +8,7 @@ _FIRST_TIMEOUT_S, _LEAST_TIMEOUT_S = 1.0, 0.2
 
 
 class RoundTrips:
-    """The smoothed round trip time and its variance."""
+    """Estimates a TCP connection's round-trip time and its variance, to compute the retransmission timeout."""
 
     __slots__ = ("_mean_s", "_variance_s")
 

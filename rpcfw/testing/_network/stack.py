@@ -44,7 +44,7 @@ class TcpStack:
         return socket
 
     def power_off(self) -> list[object]:
-        """Drop all connections and listeners without notifying them, and return the objects that used them."""
+        """Drop all TCP connections and listeners after a crash, without notifying them, and return their owners."""
         sockets = list(self.sockets.values())
         owners: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
         for socket in sockets:
@@ -52,7 +52,7 @@ class TcpStack:
         return owners
 
     def receive(self, segment: Segment, local: Address, remote: Address) -> None:
-        """Handle a segment from `remote` to `local`."""
+        """Handle a TCP segment that arrives at this host's address `local` from the address `remote`."""
         socket = self.sockets.get((local, remote))
         if socket is not None:
             socket.arrive(segment)

@@ -44,7 +44,7 @@ class _SentSegment:
 
 
 class TcpSocket:
-    """One end of a connection. The host's `TcpStack` calls `arrive`, and the process calls the other methods.
+    """One end of a simulated TCP connection. `TcpStack` passes incoming segments to its `arrive` method.
 
     Attributes:
         local: the local address.
@@ -190,7 +190,7 @@ class TcpSocket:
             self._check_open()
 
     def _forget_sent(self, now: float) -> None:
-        """Remove acknowledged segments, and measure the round trip."""
+        """Remove acknowledged segments from the retransmission queue, and update the round-trip time estimate."""
         clear = True
         round_trip_s = math.nan
         while self._sent and self._sent[0].end <= self._acked:
@@ -222,7 +222,7 @@ class TcpSocket:
             self.changed()
 
     def _append(self, segment: Segment) -> None:
-        """Accept the next in-order segment."""
+        """Add the data of an in-order TCP segment to the receive buffer, and note any FIN."""
         data = segment.data
         self._expected = segment.number + len(data) + segment.syn + segment.fin
         if data:
@@ -261,7 +261,7 @@ class TcpSocket:
             self._over(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
 
     def _settle(self) -> None:
-        """Remove the connection if the process has closed it and both sides have sent a FIN."""
+        """Remove the connection from the TCP stack if the socket is closed and both sides have sent a FIN."""
         if not self._orphan or self.gone or not self._fin_sent or self._sent:
             return
         if self._fin_received:
@@ -346,7 +346,7 @@ class TcpSocket:
         return self._round_trips.timeout_s(self._attempts, longest_s)
 
     def _arm(self) -> None:
-        """Set the timer so that `_on_timeout` runs no later than the time in `_due`."""
+        """Schedule the socket's timer for its current deadline, unless it is already set to fire by then."""
         if self._timer is not None:
             if self._timer_at <= self._due:
                 return

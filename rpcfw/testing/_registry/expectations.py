@@ -29,7 +29,7 @@ def ensure(truth: bool, otherwise: str) -> None:
 
 
 class Watch:
-    """A wrapper around a registry watch that checks the invariants of every snapshot it reads."""
+    """Reads a service's server lists from `Registry.watch`, and asserts that each is valid and not a repeat."""
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
         self._place = place
@@ -38,7 +38,7 @@ class Watch:
         self._last: Snapshot | None = None
 
     async def next(self) -> Snapshot:
-        """Return the next snapshot. Raises `StopAsyncIteration` when the watch ends."""
+        """Return the service's next set of registrations. Raises `StopAsyncIteration` when the watch ends."""
         snapshot = await anext(self._snapshots)
         ensure(isinstance(snapshot, frozenset), f"a snapshot must be a frozenset, not {snapshot!r}")
         ensure(snapshot != self._last, f"received the same snapshot twice: {said(snapshot)}")
@@ -50,7 +50,7 @@ class Watch:
     async def until(
         self, *expected: Registration, always: Registration | None = None, never: Registration | None = None
     ) -> None:
-        """Read until a snapshot is exactly `expected`.
+        """Read registry updates until the service's registrations are exactly `expected`.
 
         Every snapshot must contain `always` and must not contain `never`.
         """
@@ -64,7 +64,7 @@ class Watch:
         await self.until_true(seen, wanted)
 
     async def until_endpoints(self, *expected: Endpoint) -> None:
-        """Read until a snapshot has exactly these endpoints, with these weights."""
+        """Read registry updates until the service has exactly these endpoints, with these weights."""
         wanted = sorted((endpoint.address, endpoint.weight) for endpoint in expected)
         await self.until_true(
             lambda snapshot: (
@@ -74,7 +74,7 @@ class Watch:
         )
 
     async def until_true(self, condition: Callable[[Snapshot], bool], wanted: str) -> None:
-        """Read snapshots until one meets the condition. The most recently read snapshot is checked first."""
+        """Read registry updates until the registrations meet the condition, starting with the last ones read."""
         try:
             async with asyncio.timeout(self._place.patience_s):
                 while self._last is None or not condition(self._last):
@@ -91,7 +91,7 @@ class Watch:
 
 
 def said(snapshot: Snapshot) -> str:
-    """Format a snapshot for error messages."""
+    """Format a set of service registrations as a comma-separated list, for assertion messages."""
     return ", ".join(sorted(f"{entry.service} at {entry.endpoint}" for entry in snapshot))
 
 
@@ -107,7 +107,7 @@ async def opened(place: Place) -> AsyncIterator[Registry]:
 
 @contextlib.asynccontextmanager
 async def watching(place: Place, service: str = ORDERS) -> AsyncIterator[tuple[Registry, Watch]]:
-    """Yield a new registry and a watch on it, and close both afterwards."""
+    """Yield a new registry and a `Watch` on one service's registrations, and close both afterwards."""
     async with opened(place) as registry:
         watch = Watch(place, registry, service)
         try:
@@ -123,7 +123,7 @@ async def settle() -> None:
 
 
 def tasks_here() -> set[asyncio.Task[Any]]:
-    """Return the tasks of the current host, which excludes the tasks of any simulated hosts that run the store."""
+    """Return the asyncio tasks of the current simulated host, ignoring those of other hosts."""
     host = current_host()
     return {task for task in asyncio.all_tasks() if getattr(task, "host", None) is host}
 
@@ -147,7 +147,7 @@ async def soon_services(place: Place, registry: Registry, *expected: str) -> Non
 
 
 async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
-    """Expect an `RpcError` with one of these codes within `place.patience_s`."""
+    """Assert that an awaitable raises `RpcError` with one of these codes within `place.patience_s` seconds."""
     refusal: RpcError | None = None
     try:
         async with asyncio.timeout(place.patience_s):
@@ -169,7 +169,7 @@ async def enter(registry: Registry, entry: Registration) -> None:
 
 
 async def ended(watch: Watch) -> None:
-    """Assert that a watch has ended."""
+    """Assert that a registry watch has stopped yielding updates."""
     try:
         snapshot = await watch.next()
     except StopAsyncIteration:

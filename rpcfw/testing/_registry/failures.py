@@ -61,7 +61,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
 
 
 async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
-    """Check that a watch keeps its known servers during an outage, and that `problem` is only set during the outage."""
+    """Check that a watch keeps its servers while the registry's backend is down, and `problem` is set only then."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch), server.register(one):
         await watch.until(one)
@@ -84,7 +84,7 @@ async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
 
 
 async def a_watch_goes_on_after_an_outage(place: Outages) -> None:
-    """Check that an existing watch resumes after an outage."""
+    """Check that an existing watch yields updates again after the registry's backend recovers."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch):
         async with server.register(one):
@@ -128,7 +128,7 @@ async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> No
 
 
 async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
-    """Check that registering during an outage fails in time and does not take effect later."""
+    """Check that registering a server while the backend is down fails promptly and has no later effect."""
     unwanted, one, two = registration(7001), registration(7002), registration(7003)
     async with opened(place) as server:
         await place.stop_backend()
@@ -146,7 +146,7 @@ async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
 
 
 async def listing_services_during_an_outage_is_unavailable(place: Outages) -> None:
-    """Check that listing services during an outage fails in time."""
+    """Check that listing services fails within the time limit while the registry's backend is down."""
     async with opened(place) as reader:
         await place.stop_backend()
         try:
@@ -176,7 +176,7 @@ async def a_watch_that_begins_during_an_outage_waits_for_its_end(place: Outages)
 
 
 async def closing_during_an_outage_takes_bounded_time(place: Outages) -> None:
-    """Check that closing during an outage finishes in time and leaves no tasks."""
+    """Check that closing a registry while its backend is down does not hang or leave tasks running."""
     before = tasks_here()
     registry = place.open()
     watch = Watch(place, registry)

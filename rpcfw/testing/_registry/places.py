@@ -47,7 +47,7 @@ class Offers(Place, Protocol):
 
 
 class Leases(Place, Protocol):
-    """A test environment whose store detects crashed servers."""
+    """A test environment for registries whose entries expire when a crashed server stops renewing them."""
 
     async def crash(self, registry: Registry) -> None:
         """Simulate a crash of the process that owns a registry, so that it stops renewing without deregistering.
@@ -59,7 +59,7 @@ class Leases(Place, Protocol):
 
 
 class Outages(Place, Protocol):
-    """A test environment whose store can be made unavailable."""
+    """A test environment that can stop and restart the registry's backend, to simulate an outage."""
 
     async def stop_backend(self) -> None:
         """Make the store unavailable. Open connections break, and the store may lose its data."""
@@ -71,7 +71,7 @@ class Outages(Place, Protocol):
 
 
 class Store(Leases, Outages, Protocol):
-    """A test environment that supports both server crashes and store outages."""
+    """A registry test environment that can simulate both server crashes and backend outages."""
 
 
 def registration(

@@ -177,7 +177,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, No
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """Wrap collected simulated tests as sync functions, after all other plugins have run."""
+    """Wrap async tests that run in virtual time as sync functions, after other plugins have collected them."""
     made = yield
     for item in made if isinstance(made, list) else [made]:
         if isinstance(item, pytest.Function):
@@ -186,7 +186,7 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
 
 
 def _take_over(item: pytest.Function) -> None:
-    """Replace a simulated async test with a synchronous wrapper."""
+    """Replace an async test that runs in virtual time with a sync wrapper, so that async plugins skip it."""
     test = item.obj
     if _runs_per_seed(item):
         play = functools.partial(_play_seeds, item, test)
