@@ -44,7 +44,7 @@ class DesiredEntry:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Shard:
-    """The registrations and names under one lease.
+    """A group of this process's registrations and name bindings that share a lease and are sent in one request.
 
     Attributes:
         lease: the ID of the lease at all registries.
@@ -70,7 +70,7 @@ class Shard:
 
 
 class DesiredState:
-    """All registrations and names of this process.
+    """The server registrations and name bindings that this process wants every registry to hold.
 
     Args:
         lease: the ID of the first lease. It is also the prefix of all other lease IDs.
@@ -91,7 +91,7 @@ class DesiredState:
         return bool(self._shard_of)
 
     def enter(self, entry: DesiredEntry) -> None:
-        """Add an entry, which takes precedence over earlier entries with the same key.
+        """Add a registration or name binding. It overrides earlier ones for the same server or name.
 
         Raises:
             RpcError: with code ALREADY_EXISTS if this process has already bound the name and `entry.replace` is false.
@@ -110,7 +110,7 @@ class DesiredState:
         entry.number = self.number
 
     def drop(self, entry: DesiredEntry) -> bool:
-        """Remove an entry and return whether the desired state changed."""
+        """Remove a registration or name binding, and return whether the registries need to be updated."""
         shard = self._shard_of.get(entry.what)
         if shard is None or entry not in (stack := shard.held[entry.what]):
             return False
@@ -134,7 +134,7 @@ class DesiredState:
             self._remove_key(what)
 
     def changed_since(self, number: int) -> list[Shard]:
-        """Return the shards that have changed since the given sequence number."""
+        """Return the groups of registrations, one per lease, that changed after the given sequence number."""
         return [*itertools.takewhile(lambda shard: shard.number > number, reversed(self.shards))]
 
     def _add_key(self, what: tuple[bool, str]) -> Shard:

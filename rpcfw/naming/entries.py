@@ -11,7 +11,7 @@ from rpcfw.registry import Registration
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Lease:
-    """The lease of one process, with the registrations and names under it."""
+    """A registry's record of the registrations and names that expire unless their process renews them."""
 
     id: str
     client: str
@@ -23,7 +23,7 @@ class Lease:
     """Names taken by other processes, with the claim number and the reason."""
 
     def refusals(self) -> list[Refusal]:
-        """Return a `Refusal` for each name that this lease no longer owns."""
+        """Return an error for each name under this lease that was removed or taken over by another process."""
         return [lost_name(name, message) for name, (_, message) in self.lost.items()]
 
 
@@ -39,7 +39,7 @@ class ServiceEntries:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NameEntry:
-    """A bound name: the registration, when it was bound, and the lease that holds it."""
+    """A registry's record of a name: the server it refers to, when it was bound, and the lease that keeps it."""
 
     registration: str
     bound_at: float

@@ -44,7 +44,7 @@ class RegistryLimits:
             raise ValueError(f"per_client={self.per_client!r} must be above 0 and at most 1")
 
     def share(self, most: int) -> int:
-        """Return the per-client quota for a registry-wide limit."""
+        """Return how much of a registry-wide limit, such as `max_names`, a single client may use."""
         return max(1, int(most * self.per_client))
 
 
@@ -62,7 +62,7 @@ def check_words(what: str, words: Iterable[str], most: int) -> None:
 
 
 def check_room(what: str, number: int, most: int) -> None:
-    """Raise `RpcError` with RESOURCE_EXHAUSTED if the limit has been reached."""
+    """Raise `RpcError` with RESOURCE_EXHAUSTED if the registry already holds the maximum number of an item."""
     if number >= most:
         raise RpcError(
             Code.RESOURCE_EXHAUSTED, f"this registry has {most:,} {what}, which is its limit", executed=False

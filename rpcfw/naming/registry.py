@@ -249,7 +249,7 @@ class NamingRegistry:
                 await self._until_confirmed()
 
     async def _until_kept(self, entry: DesiredEntry) -> None:
-        """Wait until one registry accepts the entry, then up to `SLOWER_S` for the others.
+        """Wait for one registry to accept a registration or name, then up to `SLOWER_S` seconds for the others.
 
         Raises `RpcError` if no registry accepts the entry.
         """
@@ -285,7 +285,7 @@ class NamingRegistry:
         return f"{entry.what[1]} could not be registered within {self._timeout_s:g} s: {'; '.join(reasons)}"
 
     async def _until_confirmed(self) -> None:
-        """Wait until all working registries have the current desired state, for at most `LEAVING_S`."""
+        """Wait up to `LEAVING_S` seconds for all working registries to confirm this process's latest changes."""
         ends_at = asyncio.get_running_loop().time() + LEAVING_S
         number = self._desired.number
         while any(
@@ -326,7 +326,7 @@ class NamingRegistry:
         settled_at: float,
         is_alone: bool,
     ) -> None:
-        """Merge a snapshot received from one registry. Called by `RegistryReplica`."""
+        """Merge the list of servers that one registry sent for a service. Called by `RegistryReplica`."""
         alone_until = asyncio.get_running_loop().time() + replica.lease_s if is_alone else None
         self._services.update(replica.address, service, entries, settled_at, alone_until)
 

@@ -36,7 +36,7 @@ The first delay is short because a call only waits 2 s for its first server.
 
 
 class ReplicaObserver(Protocol):
-    """Receives events from a replica. The methods are called on the event loop and must not block."""
+    """Receives events from the connection to one registry. Its methods run on the event loop and must not block."""
 
     def snapshot_received(
         self,
@@ -117,7 +117,7 @@ class RegistryReplica:
 
     @property
     def fault(self) -> str:
-        """The reason why requests fail although a session is open, or an empty string."""
+        """The reason why requests to this registry fail even though it is connected, or an empty string."""
         return next(iter(self._faults.values()), "")
 
     @property
@@ -144,7 +144,7 @@ class RegistryReplica:
         self._desired_changed.set()
 
     def watch(self, service: str) -> None:
-        """Watch a service."""
+        """Subscribe to this registry's updates to the list of servers for a service."""
         self._watches[service] = None
         if self.is_up:
             self._start_watch(service)
@@ -249,7 +249,7 @@ class RegistryReplica:
     # ------------------------------------------------------------------------------------------------ the lease
 
     async def _keep_registered(self) -> None:
-        """Register the shards that have changed, and renew all leases periodically."""
+        """Send this process's changed registrations and names to the registry, and renew its leases periodically."""
         loop, backoff = asyncio.get_running_loop(), Backoff(self._rng)
         renew_at = self._next_renewal()
         while True:
@@ -273,7 +273,7 @@ class RegistryReplica:
         return asyncio.get_running_loop().time() + interval_s
 
     async def _change_until(self, until: float) -> None:
-        """Wait until the given time, or until the desired state changes."""
+        """Wait until the given time, or until this process adds or removes a registration or name."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await self._desired_changed.wait()
@@ -368,7 +368,7 @@ class RegistryReplica:
 
 
 async def _for_each(shards: Collection[Shard], send: Callable[[Shard], Coroutine[Any, Any, None]]) -> None:
-    """Send a request for each shard concurrently. Raises the first error after all requests have ended."""
+    """Send one request per lease concurrently, wait for all of them, and raise the first error."""
     for outcome in await asyncio.gather(*map(send, shards), return_exceptions=True):
         if outcome is not None:
             raise outcome

@@ -32,7 +32,10 @@ def check_lease(lease_s: float) -> None:
 def checked(
     lease: str, registrations: Sequence[str], names: Sequence[Claim]
 ) -> list[tuple[str, Registration]]:
-    """Validate a request and return its registrations as pairs of text and object. Raises `RpcError` if invalid."""
+    """Validate a register request, and return each registration as a pair of JSON text and parsed object.
+
+    Raises `RpcError` if the request is invalid.
+    """
     check_words("lease", [lease], MAX_LEASE_CHARACTERS)
     check_words("name", [claim.name for claim in names], MAX_NAME)
     for what, given in (("registrations", registrations), ("names", names)):
@@ -57,5 +60,5 @@ def _read(text: str) -> Registration:
 
 
 def bound(name: str, binding: NameEntry, now: float) -> Bound:
-    """Convert a name entry to the `Bound` message for clients."""
+    """Convert the registry's record of a name binding to the `Bound` message that is sent to clients."""
     return Bound(name, binding.registration, now - binding.bound_at)

@@ -139,7 +139,7 @@ class NameServer(NameService):
             self._timer = None
 
     def _begin(self) -> float:
-        """Return the running event loop's time. The first call starts the `settling_s` period."""
+        """Return the event loop's time. The first call starts the period in which data is reported as incomplete."""
         now = asyncio.get_running_loop().time()
         if self._settled_at is None:
             self._settled_at = now + self._settling_s

@@ -8,7 +8,7 @@ from rpcfw.registry.remote import EntryReader
 
 
 class SnapshotReader:
-    """Parses the snapshots of one service, caching registrations that it has seen before.
+    """Parses the server lists that a registry sends for one service, caching the registrations it has seen.
 
     Args:
         address: the registry's address, for log messages.
@@ -25,7 +25,7 @@ class SnapshotReader:
         self._known: dict[str, Registration] = {}
 
     def read(self, snapshot: Snapshot, now: float) -> dict[str, tuple[Registration, float]] | None:
-        """Parse a snapshot, or return None if the registrations are unchanged.
+        """Parse a list of servers received from a registry, or return None if the list is unchanged.
 
         The result maps each address to its registration and the registration time on the event loop's clock.
         """

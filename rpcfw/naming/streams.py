@@ -27,7 +27,7 @@ _END = ""
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RegistryStatus:
-    """The registry status that is included in every `Snapshot`."""
+    """The registry's current time and whether its data may be incomplete, sent with every list of servers."""
 
     now: float
     settling_s: float
@@ -84,7 +84,7 @@ class Streams:
         self._notifier.notify(service)
 
     def refresh(self) -> None:
-        """Send every watcher a snapshot, because the state of the registry has changed."""
+        """Send an update to every client that watches a service, because the registry's status has changed."""
         self._refreshed += 1
         self._notifier.notify_all()
 
@@ -95,7 +95,7 @@ class Streams:
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[None]:
-        """Count a stream against the caller's limit. Raises `RpcError` at the limit or after `end`."""
+        """Count an open watch or session towards the client's limit. Raises `RpcError` at the limit or on shutdown."""
         if self.ended:
             raise RpcError(
                 Code.UNAVAILABLE, "this registry is shutting down; use another one", executed=False

@@ -45,7 +45,7 @@ class LeaseTable:
     # ------------------------------------------------------------------------------------------------ reading
 
     def revision(self, service: str) -> int:
-        """Return the revision of a service, or 0 if it has no registrations."""
+        """Return the version number of a service's server list, or 0 if the service has no registrations."""
         of_service = self._by_service.get(service)
         return of_service.revision if of_service is not None else 0
 
@@ -299,7 +299,7 @@ class LeaseTable:
             del self._names[name]
 
     def _drop_counters(self, client: str) -> None:
-        """Remove the counters of a client that has nothing registered."""
+        """Delete the quota usage counters of a client that no longer has anything registered."""
         for counter in (self._leases_of, self._declared_of, self._names_of):
             if not counter[client]:
                 del counter[client]

@@ -31,7 +31,7 @@ class _Source:
 
 
 class View:
-    """The merged registrations of one service."""
+    """The list of servers for one service, combined from the reports of several registries."""
 
     def __init__(self) -> None:
         self._sources: dict[str, _Source] = {}
@@ -39,7 +39,7 @@ class View:
     def update(
         self, source: str, entries: Entries | None, settled_at: float, alone_until: float | None = None
     ) -> None:
-        """Record a snapshot from one registry.
+        """Record the list of servers that one registry reported for this service.
 
         Args:
             source: the registry's address.
@@ -96,7 +96,7 @@ class View:
         return frozenset(registration for registration, _ in found.values())
 
     def next_change(self, now: float) -> float:
-        """Return the next time at which `merged` can change without an update, or `math.inf`."""
+        """Return the next time at which the server list can change because old data expires, or `math.inf`."""
         times = [state.settled_at for state in self._sources.values() if state.is_up]
         times += [state.trusted_until for state in self._sources.values() if not state.is_up]
         return min((time for time in times if time > now), default=math.inf)

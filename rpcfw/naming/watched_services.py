@@ -25,7 +25,7 @@ class _WatchedService:
 
 
 class WatchedServices:
-    """Publishes the merged registrations of each watched service to a hub. Addresses identify the registries."""
+    """Combines the server lists from several registries, and publishes the result for each watched service."""
 
     def __init__(self, hub: SnapshotHub) -> None:
         self._hub = hub
@@ -36,13 +36,13 @@ class WatchedServices:
         self._services[service] = _WatchedService()
 
     def remove(self, service: str) -> None:
-        """Forget a service."""
+        """Stop tracking a service and discard its cached server lists."""
         watched = self._services.pop(service, None)
         if watched is not None:
             watched.stop_timer()
 
     def clear(self) -> None:
-        """Forget all services."""
+        """Stop tracking all services and discard their cached server lists."""
         for service in [*self._services]:
             self.remove(service)
 
@@ -54,7 +54,7 @@ class WatchedServices:
         settled_at: float,
         alone_until: float | None = None,
     ) -> None:
-        """Record a snapshot; see `View.update`."""
+        """Record the list of servers that one registry reported for a service; see `View.update`."""
         watched = self._services.get(service)
         if watched is not None:
             watched.view.update(registry, entries, settled_at, alone_until)

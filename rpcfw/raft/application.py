@@ -22,7 +22,7 @@ _APPLIED_AT_ONCE = 500
 
 
 class Application:
-    """Applies the committed log to a state machine.
+    """Applies committed Raft log entries to the user's state machine, and wakes the calls that wait for them.
 
     Args:
         node: the Raft node, used to find the current leader.
@@ -59,7 +59,7 @@ class Application:
         self._turn: asyncio.Handle | None = None
 
     def load(self, snapshot: Snapshot, state: bytes) -> None:
-        """Replace the state with a snapshot received from the leader."""
+        """Replace the contents of the state machine with a snapshot received from the leader."""
         self._backlog.clear()
         self._machine.load(state)
         self.applied = snapshot.index

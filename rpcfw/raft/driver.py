@@ -86,7 +86,7 @@ class Driver:
     # ----------------------------------------------------------------------------------------------------- time
 
     def start(self) -> None:
-        """Start the timer."""
+        """Start the timer that triggers the Raft node's elections and heartbeats."""
         self._now = self._loop.time()
         self._set_timer()
 
@@ -111,7 +111,7 @@ class Driver:
         self._timer = self._loop.call_at(due, self._tick, context=self._context)
 
     def _catch_up(self) -> None:
-        """Deliver elapsed ticks before any other input, because the process may have been paused.
+        """Advance the Raft node's clock to the current time before it handles input, in case the process was paused.
 
         Otherwise a leader could serve reads under an expired lease, and a follower could time out right after
         receiving a heartbeat.
@@ -247,7 +247,7 @@ class Driver:
             self._guard(self._take, reply)
 
     def _is_plausible_term(self, term: int) -> bool:
-        """Return whether a term is plausible. A term near the integer limit would prevent further elections."""
+        """Return whether a peer's term number is safe to accept. One near the integer limit would block elections."""
         return term <= self.node.term + _MAX_TERM_GAP
 
     def _take(self, reply: Message) -> None:
@@ -256,7 +256,7 @@ class Driver:
         self.schedule()
 
     def removed_at(self, member: str) -> int:
-        """Return the index of the committed configuration that excludes a member, or 0 if there is none."""
+        """Return the log index of the committed membership change that excludes a member, or 0 if there is none."""
         log = self.node.log
         if log.configuration_index > self.node.commit or member in log.configuration.members:
             return 0
@@ -265,7 +265,7 @@ class Driver:
     # ----------------------------------------------------------------------------------------------- pending work
 
     def schedule(self) -> None:
-        """Schedule the node's pending work, at most once per event loop iteration."""
+        """Schedule the Raft node's pending writes and messages, at most once per event loop iteration."""
         if self._pumping is None:
             self._pumping = self._loop.call_soon(self._pump, context=self._context)
 
@@ -288,7 +288,10 @@ class Driver:
             self._loop.call_later(delay_s, partial(self.application.proposals.give_up, why, last_term=led))
 
     def _do(self, ready: Ready) -> asyncio.Future[None] | None:
-        """Perform the work in a `Ready`. Return a future for its sync, if one is needed."""
+        """Carry out the writes, messages and commits that the Raft node requested.
+
+        Returns a future for the disk sync, if one is needed.
+        """
         for to, message in ready.messages:
             if type(message) not in _ANSWERS:
                 self._send(to, message)

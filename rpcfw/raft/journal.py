@@ -20,7 +20,7 @@ _PIECE_BYTES = 4 * 2**20
 
 
 class JournalContents:
-    """The state that results from replaying journal records."""
+    """The Raft state that is rebuilt by replaying the journal files at startup."""
 
     def __init__(self, stored: Stored) -> None:
         self.hard_state = stored.hard_state
@@ -56,7 +56,7 @@ class JournalContents:
 
 
 class Journal:
-    """Persists the writes of a node's `Ready` objects. Create it with `Journal.open`.
+    """The write-ahead log that stores a Raft node's term, vote and entries. Create it with `Journal.open`.
 
     After a disk error the contents are unknown, so the journal rejects further writes until it is reopened.
     """

@@ -252,7 +252,7 @@ class Member:
 
 
 class PeerService(Peer):
-    """Forwards requests from other members to the node."""
+    """Receives RPC calls from the other cluster members and passes them to the local Raft node."""
 
     def __init__(self, member: Member) -> None:
         self._member = member

@@ -60,7 +60,7 @@ async def _members_known_to(address: str, peers: Peers) -> list[str]:
 
 
 async def _change(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...], end: float) -> None:
-    """Apply one configuration change, retrying temporary rejections until `end`."""
+    """Request one membership change, and retry temporary rejections until the deadline `end`."""
     node, loop = driver.node, asyncio.get_running_loop()
     if node.role is Role.LEADER and _is_committed(driver, voters, learners):
         return

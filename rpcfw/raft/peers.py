@@ -61,7 +61,7 @@ class Peers:
         self._context = contextvars.copy_context()  # do not inherit the deadline of a request
 
     def send(self, to: str, message: Message) -> None:
-        """Send a message, or drop it if too many calls are in progress."""
+        """Send a Raft message to another member, or drop it if too many calls to that member are in progress."""
         link = self._links.get(to)
         if link is None:
             link = self._links[to] = _Link(to, self.open(to))

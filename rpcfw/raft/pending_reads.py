@@ -9,14 +9,14 @@ from rpcfw.raft.core import ReadIndex
 
 
 class PendingReads:
-    """The pending reads of one member."""
+    """Read requests that wait for leadership to be confirmed and for the state machine to catch up."""
 
     def __init__(self) -> None:
         self._asked: dict[int, asyncio.Future[None]] = {}
         self._early: list[tuple[int, asyncio.Future[None]]] = []
 
     def add(self, ticket: int) -> asyncio.Future[None]:
-        """Return a future that completes when the read with this ticket can be served."""
+        """Return a future that completes when it is safe to serve the read request identified by `ticket`."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._asked[ticket] = waiter
         return waiter
@@ -34,7 +34,7 @@ class PendingReads:
             waiter.set_result(None)
 
     def on_applied(self, applied: int) -> None:
-        """Complete the reads whose index has now been applied."""
+        """Wake the read requests that were waiting for log entries that have now been applied."""
         if self._early:
             early, self._early = self._early, []
             for index, waiter in early:

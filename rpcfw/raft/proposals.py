@@ -20,7 +20,7 @@ _ENTRY_BYTES = 256
 
 
 class Proposals:
-    """The commands that this member has proposed.
+    """Tracks the commands that this member added to the Raft log until their results are known.
 
     Attributes:
         waiting: the term, size and result future of each pending command, by log index.
@@ -59,7 +59,10 @@ class Proposals:
         return waiter
 
     def settle(self, entry: Entry, result: Any, error: Exception | None, leader: str | None) -> None:
-        """Deliver the result of an applied entry, or a `Redirect` if a different entry was proposed at its index."""
+        """Pass the result of an applied log entry to the caller that proposed it.
+
+        If another leader's entry replaced the caller's command, the caller receives a `Redirect` instead.
+        """
         found = self.waiting.pop(entry.index, None)
         if found is None:
             return

@@ -190,7 +190,7 @@ class Sessions:
 
 @dataclasses.dataclass(slots=True)
 class _Client:
-    """A client session, which stores command outcomes. Outcomes up to number `forgotten` have been discarded."""
+    """The stored results of one client's commands, for answering retries. Those up to `forgotten` are discarded."""
 
     forgotten: int = 0
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)
@@ -200,7 +200,7 @@ class _Client:
         return _SESSION_BYTES + sum(_OUTCOME_BYTES + len(outcome) for outcome in self.outcomes.values())
 
     def forget(self, last: int) -> int:
-        """Discard the outcomes up to number `last` and return the bytes freed."""
+        """Discard the stored results of this client's commands up to number `last`, and return the bytes freed."""
         first, self.forgotten = self.forgotten + 1, last
         gone = (
             range(first, last + 1)  # usually a single number

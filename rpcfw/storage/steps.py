@@ -58,7 +58,7 @@ class Files(Protocol):
 
 
 class Performer(Protocol):
-    """Runs storage operations sequentially."""
+    """A callable that executes the system calls of file operations, one operation at a time."""
 
     def __call__(self, steps: Steps[T], /) -> Coroutine[Any, Any, T]:
         """Run a storage operation after all earlier operations have finished."""

@@ -33,7 +33,7 @@ class Lead(msgspec.Struct, frozen=True, tag="lead"):
 
 
 class Register(msgspec.Struct, frozen=True, tag="register"):
-    """Replace the contents of a lease; see `NameService.register`."""
+    """A Raft log command that replaces all registrations and names under a lease; see `NameService.register`."""
 
     at: float
     client: str
@@ -44,7 +44,7 @@ class Register(msgspec.Struct, frozen=True, tag="register"):
 
 
 class Renew(msgspec.Struct, frozen=True, tag="renew"):
-    """Restore a lease's registrations that another process had replaced, after that process has left.
+    """A Raft log command that restores registrations which another process overwrote and has since removed.
 
     Ordinary renewals are not written to the log.
     """
@@ -61,7 +61,7 @@ class Expire(msgspec.Struct, frozen=True, tag="expire"):
 
 
 class Unbind(msgspec.Struct, frozen=True, tag="unbind"):
-    """Remove a name if it is still bound by the `Claim` with the given number."""
+    """A Raft log command that removes a name, unless it has been bound again since the removal was requested."""
 
     name: str
     lease: str

@@ -101,7 +101,7 @@ class Leader(RegistryLeader):
         return Position(self._machine.count, self._clock.now())
 
     async def _share(self, key: tuple[Any, ...], command: Command) -> Any:
-        """Propose a command for a lease. If the same command is already in progress, wait for its result instead."""
+        """Add a lease command to the Raft log, or wait for the result of an identical command in progress."""
         task = self._in_progress.get(key)
         if task is None:
             with detached():  # other callers may wait for it after this one is cancelled

@@ -124,7 +124,7 @@ class RegistryMember(NameService):
         return [bound(name, binding, now) for name, binding in sorted(self._machine.table.names.items())]
 
     async def _read(self) -> RegistryStatus:
-        """Catch up with the leader, if one is reachable, and return the registry status."""
+        """Apply the leader's latest changes, if it is reachable, and return how up to date this member's data is."""
         try:
             await self._catch_up(_READING_S)
         except RpcError:
@@ -180,7 +180,7 @@ class RegistryMember(NameService):
             await self._leader_client.close()
 
     async def _check_contact(self) -> None:
-        """Monitor contact with the other members, and notify watchers when it changes."""
+        """Monitor whether this member can reach the rest of its cluster, and notify watching clients of changes."""
         loop = asyncio.get_running_loop()
         heard_at = told_at = loop.time()
         while True:

@@ -15,7 +15,7 @@ from rpcfw.registry.registration import Registration
 
 
 class SavedLease(msgspec.Struct, array_like=True):
-    """A lease in a snapshot."""
+    """A lease with its registrations and names, as stored in a Raft snapshot."""
 
     lease: str
     client: str
@@ -26,7 +26,7 @@ class SavedLease(msgspec.Struct, array_like=True):
 
 
 class SavedEntry(msgspec.Struct, array_like=True):
-    """A registration in a snapshot: its key, the index of its lease in `SavedTable.leases`, and its creation time."""
+    """A registration as stored in a Raft snapshot: its key, its lease's index in `SavedTable.leases`, and its time."""
 
     key: str
     lease: int
@@ -34,21 +34,21 @@ class SavedEntry(msgspec.Struct, array_like=True):
 
 
 class SavedService(msgspec.Struct, array_like=True):
-    """The registrations of one service in a snapshot."""
+    """The registered servers of one service, as stored in a Raft snapshot."""
 
     revision: int
     entries: list[SavedEntry]
 
 
 class SavedName(msgspec.Struct, array_like=True):
-    """A name in a snapshot: the index of its lease, and when it was bound."""
+    """A name binding as stored in a Raft snapshot: the index of its lease, and when it was bound."""
 
     lease: int
     bound_at: float
 
 
 class SavedTable(msgspec.Struct):
-    """A whole table in a snapshot."""
+    """The state of the registry table, as stored in a Raft snapshot."""
 
     revision: int
     leases: list[SavedLease]
@@ -57,10 +57,10 @@ class SavedTable(msgspec.Struct):
 
 
 class ReplicatedTable(LeaseTable):
-    """A `LeaseTable` that is changed by the commands of a log."""
+    """The leases, registrations and names of a replicated registry, changed only by Raft log commands."""
 
     def govern(self, lease_s: float, bounds: RegistryLimits) -> None:
-        """Apply a new leader's settings."""
+        """Set the lease duration and resource limits to those of a newly elected leader."""
         self._lease_s, self._bounds = lease_s, bounds
 
     @property
@@ -80,12 +80,12 @@ class ReplicatedTable(LeaseTable):
                 self._end(lease_id)
 
     def unbind_from(self, name: str, lease_id: str, number: int) -> None:
-        """Remove a name if it is still bound by the `Claim` with the given number."""
+        """Remove a name, but only if it is still bound by the given lease and bind request number."""
         if self.holder(name) == (lease_id, number):
             self.unbind(name)
 
     def holder(self, name: str) -> tuple[str, int] | None:
-        """Return the lease ID and claim number under which a name is bound, or None if it is not bound."""
+        """Return the lease ID and the number of the request that bound a name, or None if it is not bound."""
         binding = self._names.get(name)
         if binding is None:
             return None
@@ -96,7 +96,7 @@ class ReplicatedTable(LeaseTable):
     def is_kept(
         self, lease_id: str, number: int, registrations: Sequence[str], names: Sequence[Claim]
     ) -> bool:
-        """Return whether a register request would succeed without changing anything."""
+        """Return whether a lease already holds exactly these registrations and names, so no update is needed."""
         lease = self._leases.get(lease_id)
         return (
             lease is not None
@@ -108,7 +108,7 @@ class ReplicatedTable(LeaseTable):
         )
 
     def is_whole(self, lease_id: str) -> bool:
-        """Return whether all registrations of a lease are in the table, so that a renewal changes nothing."""
+        """Return whether every server registered under a lease is still listed, so a renewal has nothing to restore."""
         by_service = self._by_service
         return all(
             (of_service := by_service.get(registration.service)) is not None and key in of_service.entries
@@ -123,7 +123,7 @@ class ReplicatedTable(LeaseTable):
     # ------------------------------------------------------------------------------------------------ snapshots
 
     def saved(self) -> SavedTable:
-        """Return the contents of the table as a snapshot."""
+        """Return all leases, registrations and names in the form that is stored in a Raft snapshot."""
         indexes = {lease_id: index for index, lease_id in enumerate(self._leases)}
         return SavedTable(
             self._revision,

@@ -40,7 +40,7 @@ class Configuration:
         return node in self.voters or node in self.outgoing
 
     def reached(self, values: Mapping[str, int]) -> int:
-        """Return the highest value, such as a log index, that a majority of the voters has reached.
+        """Return the highest log index or heartbeat round number that a majority of the voters has reached.
 
         A joint configuration requires a majority of both the old and the new voters. A voter without a value counts as
         0. The result is 0 if there are no voters.

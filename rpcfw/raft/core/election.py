@@ -36,7 +36,7 @@ class Election:
             self.count(replica.id, granted=True, recovery=replica.recovery)
 
     def count(self, voter: str, granted: bool, recovery: int) -> None:
-        """Record a vote. The vote of a recovering node counts only if the election is unanimous."""
+        """Record a vote. If the voter may have lost its disk, its vote counts only in a unanimous election."""
         if granted and recovery:
             self._recovering[voter] = recovery
         elif granted:
@@ -62,7 +62,7 @@ class Election:
 
     @property
     def recovering(self) -> Mapping[str, int]:
-        """The recovery number of each recovering voter whose vote was needed to win the election."""
+        """The voters that were needed to win but may have lost their disks, each with its recovery number."""
         return {} if self._has_majority else self._recovering
 
     @property

@@ -105,7 +105,7 @@ class Leadership:
         replica.send(peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered))
 
     def _end_rounds(self) -> None:
-        """Complete the heartbeat rounds that a majority has acknowledged."""
+        """Record which heartbeats a majority has acknowledged, and release the reads that were waiting for them."""
         confirmed = self._reached({peer: progress.round for peer, progress in self.progress.items()})
         if confirmed in self._round_began:
             self._lease_from = self._round_began[confirmed]
@@ -136,7 +136,7 @@ class Leadership:
         return entry
 
     def flush(self) -> None:
-        """Send each follower its missing entries, subject to flow control."""
+        """Send each follower the log entries it is missing, up to the limit on unacknowledged messages."""
         if self._reads.wants_round and self._knows_commit:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
@@ -193,18 +193,21 @@ class Leadership:
             self._hand_over()
 
     def _reached(self, values: dict[str, int]) -> int:
-        """Return the highest log index or heartbeat round that a majority has reached, ignoring recovering members."""
+        """Return the highest log index or heartbeat number that a majority has acknowledged.
+
+        Members that are recovering from a possible disk loss do not count towards the majority.
+        """
         for member in self._recoveries.pending:
             values.pop(member, None)
         return self._replica.log.configuration.reached(values)
 
     def match(self, member: str) -> int:
-        """Return the last index that a member has synced, or 0 if it is recovering or unknown."""
+        """Return the last log index that a member has on disk, or 0 if it is unknown or may have lost its disk."""
         progress = self.progress.get(member)
         return 0 if progress is None or member in self._recoveries.pending else progress.match
 
     def _end_recoveries(self) -> None:
-        """Notify the recovering members that have caught up."""
+        """Tell members that restarted with an empty disk, and have now caught up, that their recovery is complete."""
         replica, progress = self._replica, self.progress
         configuration = replica.log.configuration
         had_by_all = min(progress[voter].match for voter in (*configuration.voters, *configuration.outgoing))
@@ -228,7 +231,7 @@ class Leadership:
     # ---------------------------------------------------------------------------------------------------- reads
 
     def read(self, ticket: int) -> None:
-        """Determine the index that must be applied before a new read can be served."""
+        """Start a linearizable read by finding the log index that must be applied before the read is served."""
         if self._has_lease and self._knows_commit:
             self._replica.reads.append(ReadIndex(ticket, self._replica.commit))
         else:
@@ -236,7 +239,7 @@ class Leadership:
 
     @property
     def _has_lease(self) -> bool:
-        """Whether the lease guarantees that no other leader has been elected (thesis, 6.4.1).
+        """Whether a majority acknowledged a heartbeat so recently that no other leader can exist (thesis, 6.4.1).
 
         A successor that receives `TimeoutNow` skips the election timeout, however late the message arrives. Sending one
         therefore disables the lease for the rest of the term.
@@ -273,7 +276,7 @@ class Leadership:
         return self._change(Configuration(new_voters, outgoing, new_learners))
 
     def _check_voters(self, voters: tuple[str, ...], current: Configuration) -> None:
-        """Raise `NotYet` if a new voter lacks the log, or if too few voters have the log to elect a leader."""
+        """Raise `NotYet` if a new voter has not received the log, or too few voters have it to elect a leader."""
         lacking = [voter for voter in voters if not self.match(voter)]
         new = [voter for voter in lacking if voter not in current.voters]
         if new:
@@ -292,7 +295,7 @@ class Leadership:
         return entry
 
     def _update_members(self) -> None:
-        """Track the members of the latest configuration, whether or not it is committed (section 6)."""
+        """Track replication to the members of the latest configuration, even if it is not committed (section 6)."""
         replica = self._replica
         members = replica.log.configuration.members | {replica.id}
         known, next_index = self.progress, replica.log.last_index + 1
@@ -302,7 +305,7 @@ class Leadership:
         self._recoveries.forget_others(members)
 
     def _complete_change(self) -> None:
-        """Leave the joint configuration once it is committed."""
+        """Finish a membership change by dropping the old voters, once the entry with both voter sets is committed."""
         log = self._replica.log
         current = log.configuration
         if current.is_joint and log.configuration_index <= self._replica.commit:

@@ -56,7 +56,7 @@ class Log:
 
     @property
     def configuration_index(self) -> int:
-        """The index of the latest configuration."""
+        """The log index of the most recent change to the cluster's membership."""
         return self._configurations[-1][0]
 
     def may_lead(self, node: str, commit: int) -> bool:
@@ -103,10 +103,10 @@ class Log:
         return tuple(entries[start:end])
 
     def may_agree(self, index: int, term: int) -> tuple[int, int]:
-        """Return the index and term of the last entry up to `index` whose term is at most `term`.
+        """Return the index and term of the last entry that could match another node's log.
 
-        This is the last point at which the log can match another log that has `term` at `index`. Both sides use it, so
-        that one rejection skips a whole term (end of section 5.3).
+        This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use it, so
+        that one rejected append skips a whole term (end of section 5.3).
         """
         index = min(index, self.last_index)
         if index < self.start_index:
@@ -138,7 +138,7 @@ class Log:
             self.append(entry)
 
     def first_new(self, entries: Sequence[Entry]) -> int | None:
-        """Return the position of the first missing or conflicting entry, or None if the log has them all."""
+        """Return the position of the first given entry that is missing from the log or conflicts with it, or None."""
         if not entries or entries[0].index > self.last_index:
             return 0 if entries else None
         for position, entry in enumerate(entries):
@@ -189,7 +189,7 @@ class Log:
     # ------------------------------------------------------------------------------------------------- writing
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """Return the entries that the driver still has to write to disk. Each entry is returned only once."""
+        """Return the log entries that still have to be written to disk. Each entry is returned only once."""
         if self._written == self.last_index:
             return ()
         entries = self.between(self._written + 1, self.last_index)
@@ -197,6 +197,6 @@ class Log:
         return entries
 
     def mark_synced(self, index: int, truncations: int) -> None:
-        """Mark entries up to `index` as synced, unless the log was truncated after the write started."""
+        """Record that the entries up to `index` are on disk, unless the log was truncated during the write."""
         if truncations == self.truncations and index > self.synced:
             self.synced = index

@@ -37,7 +37,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The metadata of a snapshot. The driver stores the application state itself (section 7)."""
+    """The position in the Raft log that a snapshot covers. The application state is stored separately."""
 
     index: int = 0
     term: int = 0

@@ -44,7 +44,7 @@ class Role(Enum):
 
 
 class Node:
-    """A Raft node. A driver performs all I/O on its behalf.
+    """The Raft algorithm for one cluster member. The calling code, known as the driver, performs all I/O.
 
     The driver calls `tick` at a fixed interval, `step` for each incoming message, and `ready` after any other call. It
     performs the work in the `Ready`, calls `advance` once the writes are synced, and then calls `ready` again. It may
@@ -105,17 +105,17 @@ class Node:
 
     @property
     def silence(self) -> int:
-        """The number of ticks since this follower last heard from a leader."""
+        """The number of clock ticks since this follower last received a message from a leader."""
         return self._silence
 
     @property
     def successor(self) -> str | None:
-        """The target of the leadership transfer in progress, if any."""
+        """The member that this leader is transferring leadership to, or None if there is no transfer."""
         return None if self._leadership is None else self._leadership.successor
 
     @property
     def asked_successor(self) -> str | None:
-        """The target of the leadership transfer, once it has been asked to start an election."""
+        """The member that this leader has told to start an election and take over, if any."""
         leadership = self._leadership
         return leadership.asked if leadership is not None and leadership.successor else None
 
@@ -132,7 +132,7 @@ class Node:
 
     @property
     def matches(self) -> dict[str, int]:
-        """On the leader, the last index that each member has synced. The value is 0 for a recovering member."""
+        """On the leader, the last log index that each member has on disk, or 0 if it may have lost its disk."""
         leadership = self._leadership
         return (
             {} if leadership is None else {member: leadership.match(member) for member in leadership.progress}
@@ -223,7 +223,7 @@ class Node:
 
     @property
     def quiet_ticks(self) -> int:
-        """The number of ticks until the next timeout. The driver may sleep until then.
+        """The number of clock ticks until this node's next timeout. The caller may sleep until then.
 
         The driver must deliver all elapsed ticks before it calls any other method.
         """
@@ -291,7 +291,7 @@ class Node:
     # ------------------------------------------------------------------------------------------------ messages
 
     def step(self, message: Message) -> None:
-        """Process a message. Delayed, duplicated and reordered messages are safe."""
+        """Process a Raft message from another node. Messages may be delayed, duplicated or reordered."""
         _STEPS[type(message)](self, message)
 
     def _on_request_vote(self, request: RequestVote) -> None:
@@ -362,7 +362,10 @@ class Node:
     # ---------------------------------------------------------------------------------------------- pending work
 
     def ready(self) -> Ready | None:
-        """Return the pending work, or None if there is none. Each item is returned only once."""
+        """Return the pending disk writes, outgoing messages and committed entries, or None if there are none.
+
+        Each item is returned only once.
+        """
         replica, log = self._replica, self._replica.log
         if self._leadership is not None:
             self._leadership.flush()
@@ -398,7 +401,7 @@ class Node:
         return ready
 
     def advance(self, ready: Ready) -> None:
-        """Report that the writes of this `Ready` and all earlier ones are synced."""
+        """Tell the node that the disk writes requested by this `Ready`, and by all earlier ones, have been synced."""
         if ready.hard_state is not None:
             self._replica.mark_synced(ready.hard_state)
         self._replica.log.mark_synced(*ready.written)

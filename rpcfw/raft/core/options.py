@@ -45,7 +45,7 @@ class Options:
 
     @property
     def lease_ticks(self) -> int:
-        """The duration of the leader's lease after a heartbeat round, or a negative number if leases are disabled.
+        """How many ticks the leader may serve reads locally after a heartbeat. Negative if lease reads are disabled.
 
         A follower rejects votes for `election_ticks` after a heartbeat. The lease is shortened by one tick for the
         leader and one for the follower, because messages arrive between ticks.

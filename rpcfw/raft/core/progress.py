@@ -15,7 +15,7 @@ from rpcfw.raft.core.replica import Replica
 
 
 class Flow(Enum):
-    """The replication mode of a follower."""
+    """How the leader replicates to a follower: one message at a time, pipelined, or by sending a snapshot."""
 
     PROBE = "probe"
     PIPELINE = "pipeline"
@@ -47,7 +47,7 @@ class Progress:
     # ------------------------------------------------------------------------------------------------- sending
 
     def send(self, peer: str, replica: Replica, now: int, current_round: int) -> None:
-        """Send the follower its missing entries, subject to flow control."""
+        """Send the follower the log entries it is missing, up to the limit on unacknowledged messages."""
         log = replica.log
         while self._may_send(log, replica.options.max_in_flight, now):
             self._sent_in_round = current_round
@@ -80,7 +80,7 @@ class Progress:
         return not self._in_flight
 
     def probe(self, next_index: int) -> None:
-        """Start probing at `next_index` for the point where the logs diverge."""
+        """Send one message at a time, starting at `next_index`, to find where the follower's log diverges."""
         self.flow = Flow.PROBE
         self.next = next_index
         self._in_flight.clear()
@@ -99,7 +99,7 @@ class Progress:
             self.next = max(received, *self._in_flight, 0) + 1
 
     def refused(self, reply: AppendReply, log: Log) -> None:
-        """Handle a rejected append by moving back to the last index that could match.
+        """Handle a follower's rejection of log entries by retrying from the last index at which the logs could match.
 
         Only the reply to the latest probe counts. While pipelining, a rejection of entries that were already
         acknowledged is ignored.
@@ -114,7 +114,7 @@ class Progress:
         self.probe(index + 1)
 
     def replied(self, reply: HeartbeatReply) -> None:
-        """Handle a heartbeat reply. Messages sent before that heartbeat have either arrived or been lost."""
+        """Handle a follower's heartbeat reply, and arrange to resend any log entries that were lost in transit."""
         self.round = max(self.round, reply.round)
         self.confirmed(reply.match, reply.received)
         if reply.round > self._sent_in_round:

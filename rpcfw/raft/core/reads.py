@@ -19,7 +19,7 @@ class ReadQueue:
         self._asked: deque[tuple[int, int, list[int]]] = deque()
 
     def add(self, ticket: int) -> None:
-        """Queue a read."""
+        """Queue a read request until a majority confirms that this node is still the leader."""
         self._waiting.append(ticket)
 
     @property
@@ -28,7 +28,7 @@ class ReadQueue:
         return bool(self._waiting) and not self._asked
 
     def begin_round(self, number: int, commit: int) -> None:
-        """Assign all waiting reads to the given heartbeat round."""
+        """Hold all queued reads until a majority acknowledges the heartbeats with the given sequence number."""
         if self._waiting:
             self._asked.append((number, commit, self._waiting))
             self._waiting = []
@@ -42,6 +42,6 @@ class ReadQueue:
         return done
 
     def give_up(self) -> list[ReadIndex]:
-        """Return a rejection for every pending read."""
+        """Return a failed result for every pending read, because this node is no longer the leader."""
         tickets = [ticket for _, _, asked in self._asked for ticket in asked]
         return [ReadIndex(ticket, None) for ticket in (*tickets, *self._waiting)]

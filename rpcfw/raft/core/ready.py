@@ -10,7 +10,7 @@ from rpcfw.raft.core.messages import Entry, HardState, Message, Snapshot
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The persistent state that a node starts with, as written by its earlier `Ready` objects."""
+    """The term, vote, snapshot metadata and log entries that a Raft node loads from disk at startup."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: Snapshot = field(default_factory=Snapshot)
@@ -38,7 +38,9 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Work for the driver. Writes must be performed in order, and several may share one sync (group commit).
+    """A batch of disk writes, messages and committed entries that a Raft node asks its caller to process.
+
+    Writes must be performed in order, and several may share one sync (group commit).
 
     Attributes:
         hard_state: the hard state to write, if it changed.

@@ -60,23 +60,23 @@ class Recoveries:
         self._over: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
-        """Return whether a member's reply carries a recovery number that the leader has not seen yet."""
+        """Return whether a member's reply reports a possible disk loss that the leader did not know about."""
         known = self.pending.get(member) or self._over.get(member)
         return number != 0 and (known is None or known.number != number)
 
     def begin(self, member: str, number: int, ends_at: int, heard_in: int) -> None:
-        """Record that a member is recovering."""
+        """Record that a member may have lost its disk and must catch up before it counts towards a majority."""
         self._over.pop(member, None)
         self.pending[member] = Recovery(number, ends_at, heard_in)
 
     def forget_others(self, members: Container[str]) -> None:
-        """Discard the recoveries of nodes that are not in `members`."""
+        """Stop tracking disk loss recovery for nodes that are no longer in `members`."""
         for known in (self.pending, self._over):
             for gone in [member for member in known if member not in members]:
                 del known[gone]
 
     def hear(self, member: str, number: int, to_round: int = 0) -> bool:
-        """Record a reply with the given recovery number, which is 0 if the member is not recovering.
+        """Track a possible disk loss from the recovery number in a reply, which is 0 if the sender is not recovering.
 
         If the member reports 0 in a heartbeat round that started after its recovery was recorded, the record is
         outdated. It refers to a disk that has since been replaced too.

@@ -14,7 +14,7 @@ from rpcfw.raft.core.ready import ReadIndex, Stored
 
 
 class Replica:
-    """The state that a node's roles share.
+    """The term, vote, log and outgoing messages of a Raft node, kept across changes of role.
 
     Attributes:
         leader: the leader of the current term, if known.
@@ -54,7 +54,7 @@ class Replica:
         self.term, self.vote, self.leader = term, None, None
 
     def send(self, to: str, message: Message, vouches_for: int = 0) -> None:
-        """Queue a message. It is held until the hard state and the log up to `vouches_for` are on disk."""
+        """Queue a message to be sent once the term, the vote and the log up to index `vouches_for` are on disk."""
         if vouches_for <= self.log.synced and self.is_durable:
             self.messages.append((to, message))
         else:
@@ -71,17 +71,17 @@ class Replica:
         self._restored = snapshot
 
     def take_restored(self) -> Snapshot | None:
-        """Return the snapshot received from the leader, unless it was already passed to the driver for writing."""
+        """Return the leader's snapshot if it still has to be written to disk. Each snapshot is returned only once."""
         restored, self._restored = self._restored, None
         return restored
 
     def take_hard_state(self) -> HardState | None:
-        """Return the hard state if it has changed since it was last passed to the driver for writing."""
+        """Return the term and vote to write to disk, or None if they have not changed since the last call."""
         if self._matches(self._written):
             return None
         self._written = HardState(self.term, self.vote, self.recovery)
         return self._written
 
     def mark_synced(self, state: HardState) -> None:
-        """Record that this hard state is on disk."""
+        """Record that the given term and vote have been synced to disk."""
         self._synced = state
