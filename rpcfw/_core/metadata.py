@@ -46,7 +46,7 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
             data, max_map_len=1024, max_array_len=0, max_ext_len=0, strict_map_key=True
         )
         if not isinstance(metadata, dict):
-            raise ValueError(f"a map was expected, not {type(metadata).__name__}")
+            raise ValueError(f"expected a map, got {type(metadata).__name__}")
         for name, value in metadata.items():
             if not isinstance(name, str) or not isinstance(value, str | bytes):
                 raise ValueError(f"{name!r}: {value!r} must have a str key and a str or bytes value")

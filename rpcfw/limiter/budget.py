@@ -56,7 +56,7 @@ class RetryBudget(PendingDeposits):
         if not 0 <= ratio < math.inf:
             raise ValueError(f"ratio={ratio!r} must be 0 or more; pass the retries per call, such as 0.1")
         if not reserve >= 0:
-            raise ValueError(f"reserve={reserve!r} must be 0 or more retries")
+            raise ValueError(f"reserve={reserve!r} must be 0 or more")
         if not 0 < window_s < math.inf:
             raise ValueError(f"window_s={window_s!r} must be more than 0 seconds")
         self.ratio = ratio

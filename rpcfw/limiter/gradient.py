@@ -104,8 +104,8 @@ class Gradient:
             )
         if not tolerance >= 1 or not target_lag_s > 0 or not probe_s > 0:
             raise ValueError(
-                f"tolerance={tolerance!r} must be at least 1, target_lag_s={target_lag_s!r} and "
-                f"probe_s={probe_s!r} more than 0 seconds"
+                f"tolerance={tolerance!r} must be at least 1; target_lag_s={target_lag_s!r} and "
+                f"probe_s={probe_s!r} must both be more than 0 seconds"
             )
         self.min_limit = min_limit
         self.max_limit = max_limit

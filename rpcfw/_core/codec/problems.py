@@ -214,7 +214,7 @@ def _culprit(entries: dict[Any, Any], message: Any, path: str, decode: Callable[
             break
         suspects = half if refused else suspects[len(half) :]
     if not refused:
-        raise LookupError("no invalid dict entry was found")
+        raise LookupError("cannot determine which dict entry failed validation")
     return suspects[0][0]
 
 

@@ -92,7 +92,7 @@ class MulticastNetwork:
             try:
                 await opened.zeroconf.async_wait_for_start()
                 if not opened.zeroconf.engine.senders:
-                    raise StoreUnavailable(f"{self.interface} cannot do multicast: {_FIX}")
+                    raise StoreUnavailable(f"{self.interface} does not support multicast: {_FIX}")
                 for reader in opened.zeroconf.engine.readers:
                     inner = reader.transport.get_protocol()
                     reader.transport.set_protocol(_PacketFilter(self, inner))

@@ -175,5 +175,5 @@ async def ended(watch: Watch) -> None:
     except StopAsyncIteration:
         return
     raise AssertionError(
-        f"a watch continued after its registry was closed, with {said(snapshot) or 'nobody'}"
+        f"a watch continued after its registry was closed and returned {said(snapshot) or 'no servers'}"
     )

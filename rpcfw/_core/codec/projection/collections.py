@@ -36,9 +36,9 @@ def fill_array(made: Projection, arguments: tuple[Any, ...], of: Make) -> None:
 
 
 def _look_at_items(item: Projection) -> Look:
-    """Return a function that tests whether every item of a collection can be encoded without stripping fields.
+    """Return a function that tests whether every item of a collection can be encoded as it is, with no fields removed.
 
-    The check is faster if all items must be of a single class with no nested objects.
+    If the declared item type is one class with no nested objects, only the class of each item is checked.
     """
     looks, only = item.looks, item.only
 
