@@ -38,7 +38,7 @@ class Deeper(metaclass=AnyInstance):
 
 
 class Adapted(metaclass=AnyInstance):
-    """A class that stands in for a type that msgspec cannot decode, so that its decode hook calls pydantic."""
+    """A placeholder for a type that msgspec cannot decode. The decode hook passes such values to pydantic."""
 
     __pydantic_validator__: Any
     declared: Any

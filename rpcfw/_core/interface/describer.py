@@ -187,7 +187,7 @@ class Describer:
         return self._expand(declared, value, path)
 
     def _expand(self, declared: Any, value: Any, path: str) -> Schema:
-        """Return the schema of the type that an alias or wrapper stands for, written inline instead of by reference.
+        """Return an inline schema for the underlying type of an alias or wrapper.
 
         If it recurses inside a collection, the schema allows any value there. The codecs still validate those values.
         """

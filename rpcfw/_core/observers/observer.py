@@ -23,7 +23,7 @@ from rpcfw.errors import Code
 
 
 class Side(enum.Enum):
-    """What an observer monitors: a whole client call, one attempt of a client call, or a call on the server."""
+    """The scope of an observation: a client call, a single attempt of that call, or a server call."""
 
     CLIENT = "client"
     """A whole call on the client, including all of its attempts."""
