@@ -1,6 +1,6 @@
-"""A simulated host, with a disk, a clock that can drift, and code that can crash, restart, pause and stop.
+"""A simulated host with its own disk and clock. A host can be crashed, restarted, paused and stopped.
 
-In a crash, the host's connections disappear, its disk may lose unsynced data, and its code stops without running any
+In a crash, the host's connections are dropped, its disk may lose unsynced data, and its code stops without running any
 cleanup. Modelled on FoundationDB's simulated machines (Zhou et al., SIGMOD 2021).
 """
 
@@ -31,7 +31,7 @@ class Crashed(Exception):
 
 
 class PowerLoss(asyncio.CancelledError):
-    """Raised by `crash_point` to abort the running code when its simulated host is set to crash there.
+    """Raised by `crash_point` to abort the running code when a simulated crash is triggered.
 
     Any cleanup code that runs as the stack unwinds cannot affect the disk or the network.
     """
@@ -47,7 +47,7 @@ class Watcher(Protocol):
         """Handle an error raised by a host's main function."""
 
     def raised(self, host: str, error: BaseException) -> None:
-        """Handle an exception that an RPC method on a host raised but did not declare."""
+        """Handle an undeclared exception raised by an RPC method on a simulated host."""
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
         """Wrap the function that sends an RPC client's requests, so that the simulation can duplicate them."""
@@ -59,9 +59,9 @@ class Life:
 
     Attributes:
         host: the host.
-        disk: a view of the host's disk that stops working when this run ends.
-        dead: whether the host has lost power. The loop no longer runs its code.
-        mains: the tasks that were started on the host from outside.
+        disk: a view of the host's disk that stops working when the host crashes or stops.
+        dead: whether the host has crashed or stopped. If True, the event loop no longer runs its code.
+        mains: the tasks that were started with `Host.run` or `Host.call`.
         results: the futures for the results of those tasks.
         left: the objects to discard after a crash, without running their cleanup code.
     """
@@ -88,7 +88,7 @@ class Life:
             self.host.reach(point)
 
     def raised(self, error: BaseException) -> None:
-        """Tell the simulation that an RPC method raised an undeclared exception, unless the host has crashed."""
+        """Report an RPC method's undeclared exception to the simulation, unless the host has crashed."""
         if not self.dead:
             self.host.raised(error)
 
@@ -144,14 +144,15 @@ class Host:
 
     @property
     def is_up(self) -> bool:
-        """Whether the host has power. A paused host is still up."""
+        """Whether the host is powered on. This is also True while the host is paused."""
         return self._life is not None
 
     @property
     def disk(self) -> Disk:
         """The host's disk.
 
-        Synced data survives a crash, but the host's code must read `host.disk` again after a restart.
+        Synced data survives a crash. A `Disk` object that the host's code obtained before a crash cannot be used
+        afterwards, so access `host.disk` again after a restart.
         """
         life = current_host()
         return life.disk if isinstance(life, Life) and life.host is self else self._disk
@@ -167,9 +168,9 @@ class Host:
         return self._true_from + (local_s - self._local_from) / self._rate
 
     def drift(self, rate: float) -> None:
-        """Set the host's clock to advance by `rate` seconds per global second. A rate of 1 is accurate."""
+        """Simulate clock drift by running the host's clock at `rate` times normal speed."""
         if not rate > 0:
-            raise ValueError(f"rate={rate!r} must be above 0")
+            raise ValueError(f"rate must be a positive number, got {rate!r}")
         now = self._loop.global_time()
         self._local_from, self._true_from, self._rate = self.local(now), now, rate
         if self._life is not None:
@@ -183,7 +184,7 @@ class Host:
         An exception raised by `main` fails the whole simulation.
 
         Returns:
-            A future for the result of this run. It raises `Crashed` if the host crashes first.
+            A future for the result of `main`. Awaiting the future raises `Crashed` if the host crashes first.
         """
         self._main = main
         result = self._start(main, f"main of {self.name}")
@@ -219,9 +220,9 @@ class Host:
             self._watcher.failed(self.name, error)
 
     def crash(self, *, torn: bool = True, bit_rot: float | None = None) -> None:
-        """Cut the host's power. Its connections disappear, and its disk may lose any unsynced data.
+        """Simulate a power failure. The host's connections are dropped, and unsynced data on its disk may be lost.
 
-        None of its code runs afterwards, including `finally` blocks, callbacks and `__del__` methods. `torn` and
+        None of the host's code runs afterwards, including `finally` blocks, callbacks and `__del__` methods. `torn` and
         `bit_rot` are passed to `Disk.crash`.
         """
         life = self._life
@@ -237,7 +238,7 @@ class Host:
         life.left.clear()
         for line in self._disk.crash(torn=torn, bit_rot=bit_rot):
             self._watcher.saw("disk", self.name, line)
-        self._disk.powered = False  # code that runs elsewhere may not use it either
+        self._disk.powered = False  # code on other hosts must not use the disk either
         closing = [_forget(task) for task in tasks]
         life.mains.clear()
         del tasks  # so that no other reference is left
@@ -264,7 +265,7 @@ class Host:
         return crashed
 
     def reach(self, point: str) -> None:
-        """Raise `PowerLoss` if `crash_at` was called for this point. Called by `crash_point` in the host's code."""
+        """Crash the host and raise `PowerLoss` if a crash was requested for the named point with `crash_at`."""
         waiting = [crashed for crashed in self._armed.pop(point, ()) if not crashed.done()]
         life = self._life
         if life is None or not waiting:
@@ -275,7 +276,7 @@ class Host:
         raise PowerLoss(point)
 
     def raised(self, error: BaseException) -> None:
-        """Tell the simulation that an RPC method on this host raised an exception that it does not declare."""
+        """Report an undeclared exception from an RPC method on this host to the simulation."""
         self._watcher.raised(self.name, error)
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:

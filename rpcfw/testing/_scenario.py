@@ -1,4 +1,4 @@
-"""Finds a scenario by name, runs it with one seed, and describes the outcome.
+"""Helpers for importing a simulation scenario, running it with one seed, and reporting the outcome.
 
 A scenario is an async function that takes a `Simulation`. The `seeds` module runs a scenario with many seeds in worker
 processes.
@@ -75,7 +75,9 @@ class Played(NamedTuple):
 
 
 def find(target: str) -> Scenario:
-    """Import the scenario named by `module:function` or `file.py:function`. Adds the working directory to `sys.path`.
+    """Import and return the test scenario named by `module:function` or `file.py:function`.
+
+    The working directory is added to `sys.path`.
 
     Raises:
         ScenarioError: if the scenario does not exist or its module cannot be imported.
@@ -90,7 +92,8 @@ def find(target: str) -> Scenario:
     if scenario is None:
         known = ", ".join(f"{where}:{name}" for name, value in vars(module).items() if _fits(value, module))
         raise ScenarioError(
-            f"{where} has no {name!r}; " + (f"it has {known}" if known else "it defines no scenarios")
+            f"scenario {name!r} not found in {where}; "
+            + (f"available scenarios: {known}" if known else "the module defines no scenarios")
         )
     try:
         signature_of(scenario).bind(None)
@@ -117,7 +120,7 @@ def play(scenario: Scenario, seed: int) -> Played:
 
 @contextlib.contextmanager
 def many_runs() -> Iterator[Callable[[], object]]:
-    """Prepare for many consecutive runs, and yield a function that collects garbage between them.
+    """Yield a function that runs the garbage collector, to be called between consecutive simulations.
 
     Existing objects are excluded with `gc.freeze`, so collection stays fast in a process with many modules.
     """
@@ -132,7 +135,7 @@ def in_words(error: BaseException) -> str:
     """Format an error as a summary line with its location, the rest of its message, and the traceback."""
     cause = error
     while isinstance(cause, BaseExceptionGroup) and len(cause.exceptions) == 1:
-        cause = cause.exceptions[0]  # unwrap a TaskGroup's error, whose message only has a count
+        cause = cause.exceptions[0]  # unwrap a TaskGroup's error, whose own message is uninformative
     frames = traceback.extract_tb(cause.__traceback__)
     user_frames = [frame for frame in frames if not any(part in frame.filename for part in _LIBRARY_PATHS)]
     first, *rest = str(cause).splitlines() or [""]
@@ -158,13 +161,13 @@ def _import(where: str) -> ModuleType:
     try:
         name = make_importable(where)
     except FileNotFoundError:
-        raise ScenarioError(f"there is no file {where!r} in {Path.cwd()}") from None
+        raise ScenarioError(f"file {where!r} not found in {Path.cwd()}") from None
     try:
         module = importlib.import_module(name)
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise ScenarioError(
-                f"there is no module {error.name!r} in {Path.cwd()} or the installed packages"
+                f"module {error.name!r} not found in {Path.cwd()} or the installed packages"
             ) from error
         raise ScenarioError(f"{where} cannot be imported: {in_words(error).partition(chr(10))[0]}") from error
     found = Path(module.__file__ or "").resolve()

@@ -1,7 +1,7 @@
 """`Simulation`, a cluster of simulated hosts with an event loop, a network and a trace.
 
 The scenario runs on a host named `test` and can make calls like any client. It uses the simulation to crash, partition
-and pause other hosts. The simulation is also the fault target of a `Nemesis`.
+and pause other hosts. `Nemesis` uses the same methods to inject scheduled faults.
 """
 
 from __future__ import annotations
@@ -101,9 +101,10 @@ class Simulation:
         return host
 
     def run(self, scenario: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
-        """Run a scenario and return its result. Remaining tasks are cancelled. You can only call this once.
+        """Run a scenario and return its result. This method can only be called once.
 
-        The `random` module is seeded during the run and restored afterwards.
+        Tasks that are still running when the scenario ends are cancelled. The `random` module is seeded during the run
+        and restored afterwards.
         """
         _refuse_in_coroutines()
         before = random.getstate()
@@ -132,7 +133,7 @@ class Simulation:
     # ------------------------------------------------------------------------------- faults
 
     async def crash(self, host: str) -> None:
-        """Cut a host's power."""
+        """Simulate a power failure on a host."""
         self.hosts[host].crash()
 
     async def restart(self, host: str) -> None:
@@ -140,7 +141,7 @@ class Simulation:
         self.hosts[host].restart()
 
     def crash_at(self, host: str, point: str) -> None:
-        """Crash a host when its code next reaches this `crash_point`."""
+        """Crash a host the next time its code calls `crash_point(point)`."""
         self._waiting.setdefault(host, []).append(self.hosts[host].crash_at(point))
 
     async def pass_points(self, host: str) -> bool:
@@ -169,25 +170,25 @@ class Simulation:
         self.network.heal(group_a, group_b)
 
     def slow(self, host: str, factor: float) -> None:
-        """Slow down a host's network by a factor, where 1 is normal."""
+        """Multiply a host's network latency by `factor`. Pass 1 to restore normal speed."""
         self.network.slow(host, factor)
 
     def drift(self, host: str, rate: float) -> None:
-        """Set a host's clock to advance by `rate` seconds per global second. A rate of 1 is accurate."""
+        """Simulate clock drift by running a host's clock at `rate` times normal speed."""
         self.hosts[host].drift(rate)
 
     def lossy(self, probability: float) -> None:
-        """Drop each message on the network with this probability, on top of the normal loss. Pass 0 to stop."""
+        """Add random packet loss with the given probability to the whole network. Pass 0 to disable it."""
         self.network.lossy(probability)
 
     def duplicate_calls(self, probability: float, after_s: Delay | float = LATER_S) -> None:
-        """Deliver unary calls twice with this probability, as if the client had retried them. Pass 0 to stop.
+        """Deliver unary calls twice with the given probability, to simulate retries. Pass 0 to disable duplication.
 
         The duplicate arrives `after_s` later over a separate connection, regardless of what happened to the original
         call or its client.
         """
         if not 0 <= probability <= 1:
-            raise ValueError(f"probability={probability!r} must be between 0.0 and 1.0")
+            raise ValueError(f"probability must be between 0.0 and 1.0, got {probability!r}")
         self._duplicates.probability, self._duplicates.after_s = probability, after_s
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
@@ -195,7 +196,7 @@ class Simulation:
         return self._duplicates.around_attempts(handler, client)
 
     def record(self, kind: str, host: str, text: str = "") -> None:
-        """Add a note about a fault to the trace. The fault's effects are recorded separately."""
+        """Add a custom note to the simulation's event trace."""
         self.trace.record("note", host, f"{kind}: {text}" if text else kind)
 
     def saw(self, kind: str, host: str, text: str = "") -> None:
@@ -214,11 +215,11 @@ class Simulation:
             self.failed(host, error)
 
     def faults(self) -> str:
-        """Return the injected schedules as text for `Schedule.parse`, or an empty string if there are none."""
+        """Return the injected fault schedules in the `Schedule.parse` format, or an empty string if there are none."""
         return "\n\n".join(str(schedule) for schedule in self.schedules)
 
     def inject(self, schedule: Schedule) -> asyncio.Task[None]:
-        """Start injecting the faults of a schedule, and return a task that finishes after the last one is undone."""
+        """Start injecting the faults in a schedule, and return a task that completes when all faults have ended."""
         self.schedules.append(schedule)
         run = Nemesis().run(self, schedule)
         return self.loop.create_task(run, name="nemesis", context=context_on(None))

@@ -18,7 +18,7 @@ from rpcfw.transport import MemoryTransport
 __all__ = ["in_memory"]
 
 _QUIET = rpcfw.Limits(block_threshold_s=None)
-"""Disables the watchdog, which runs in a thread."""
+"""Server limits that disable the watchdog thread, which detects a blocked event loop."""
 
 
 @contextlib.asynccontextmanager
@@ -31,7 +31,7 @@ async def in_memory(
     timeout_s: float | None = 10.0,
     observers: Sequence[rpcfw.Observer] = (),
 ) -> AsyncIterator[rpcfw.Client]:
-    """Serve implementations in memory and yield a client that is connected to them.
+    """Start an in-memory server for the given services, and yield a client that is connected to it.
 
     The server runs in development mode, so the client receives the tracebacks of unexpected errors.
 

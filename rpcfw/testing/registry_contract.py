@@ -77,16 +77,16 @@ def name_of(check: Callable[..., Any]) -> str:
 
 
 async def a_watch_shows_what_is_offered(place: Offers) -> None:
-    """Check that a new watch immediately yields the existing servers with their weights."""
+    """Check that `Registry.watch` immediately yields the existing servers with their weights."""
     one, two = _plain(7001, 100), _plain(7002, 7)
     await place.offer(ORDERS, [one, two])
     async with watching(place) as (registry, watch):
         await watch.until_endpoints(one, two)
-        ensure(not registry.problem, f"problem is {registry.problem!r} although the store is healthy")
+        ensure(not registry.problem, f"expected no registry error, got problem={registry.problem!r}")
 
 
 async def a_watch_shows_each_change(place: Offers) -> None:
-    """Check that a watch yields the full list of servers whenever one is added, removed or changes weight."""
+    """Check that `Registry.watch` yields the full list of servers whenever a server is added, removed or reweighted."""
     one, two = _plain(7001, 100), _plain(7002, 7)
     await place.offer(ORDERS, [one])
     async with watching(place) as (_, watch):
@@ -116,7 +116,7 @@ async def a_reader_refuses_registrations(place: Offers) -> None:
 
 
 async def closing_a_reader_ends_its_watches(place: Offers) -> None:
-    """Check that closing a read-only registry ends both existing and later watches."""
+    """Check that the `watch` iterators of a read-only registry stop once the registry is closed."""
     await place.offer(ORDERS, [_plain(7001, 100)])
     await _closing_ends_watches(place, 1)
 
@@ -129,10 +129,10 @@ def _plain(port: int, weight: int) -> Endpoint:
 
 
 async def a_watch_before_any_registration_shows_nobody(place: Place) -> None:
-    """Check that watching a service without servers yields an empty snapshot."""
+    """Check that `Registry.watch` yields an empty set for a service that has no servers."""
     async with watching(place) as (registry, watch):
         await watch.until()
-        ensure(not registry.problem, f"problem is {registry.problem!r} although the store is healthy")
+        ensure(not registry.problem, f"expected no registry error, got problem={registry.problem!r}")
 
 
 async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
@@ -146,7 +146,7 @@ async def a_registration_is_seen_and_goes_on_leaving(place: Place) -> None:
 
 
 async def another_process_sees_a_registration(place: Place) -> None:
-    """Check that both existing and new watches of other registries see a registration."""
+    """Check that a registration is visible to existing and new watchers in other registry instances."""
     entry = registration()
     async with opened(place) as server, watching(place) as (_, early):
         await early.until()
@@ -158,7 +158,7 @@ async def another_process_sees_a_registration(place: Place) -> None:
 
 
 async def two_servers_of_a_service_are_both_shown(place: Place) -> None:
-    """Check that snapshots list both servers, and that one remains when the other deregisters."""
+    """Check that two servers of the same service are both listed, and that one remains when the other deregisters."""
     one, two = registration(7001), registration(7002, zone="b")
     async with opened(place) as first, opened(place) as second, watching(place) as (_, watch):
         await watch.until()
@@ -186,7 +186,10 @@ async def two_services_do_not_mix(place: Place) -> None:
 
 
 async def another_weight_or_label_is_a_change(place: Place) -> None:
-    """Check that a new registration replaces an earlier one for the same endpoint, and remains after that one ends."""
+    """Check that registering an endpoint again replaces its earlier registration.
+
+    The new registration must remain after the earlier `register` block exits.
+    """
     async with opened(place) as server, watching(place) as (_, watch):
         before, after = contextlib.AsyncExitStack(), contextlib.AsyncExitStack()
         async with after, before:
@@ -235,7 +238,7 @@ async def a_slow_watcher_sees_the_last_state(place: Place) -> None:
 
 
 async def two_watchers_see_the_same(place: Place) -> None:
-    """Check that two watches on the same registry each receive updates independently."""
+    """Check that two watchers of the same registry each receive updates independently."""
     entry = registration()
     async with watching(place) as (registry, one):
         other = Watch(place, registry)
@@ -288,7 +291,7 @@ async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
             await asyncio.wait([task])
             ensure(
                 task.cancelled(),
-                f"the task was cancelled after {turns} loop iterations but ended as {task!r}",
+                f"expected the task to be cancelled after {turns} loop iterations, got {task!r}",
             )
         async with server.register(marker):
             await watch.until(marker)
@@ -296,9 +299,9 @@ async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
 
 
 async def closing_ends_watches_and_leaves_no_task(place: Place) -> None:
-    """Check that closing a registry ends all of its watches and leaves no tasks running.
+    """Check that closing a registry stops all of its `watch` iterators and leaves no tasks running.
 
-    This covers watches that are waiting, watches that are idle, and watches that are started after closing.
+    This includes iterators that are being awaited, are idle, or are created after the registry is closed.
     """
     async with opened(place) as server, server.register(registration()):
         await _closing_ends_watches(place, 1)
@@ -329,11 +332,11 @@ async def _closing_ends_watches(place: Place, size: int) -> None:
     if not done:
         waiter.cancel()
         await asyncio.wait([waiter])
-        raise AssertionError("a watch continued after its registry was closed")
+        raise AssertionError("watch() did not stop after the registry was closed")
     await waiter
     await ended(idle)
     await ended(Watch(place, registry))
-    await soon(place, lambda: not tasks_here() - before, "the end of all tasks of a closed registry")
+    await soon(place, lambda: not tasks_here() - before, "the closed registry's tasks to finish")
 
 
 # ------------------------------------------------------------------------------------------------ test groups

@@ -31,12 +31,12 @@ from rpcfw.testing._scenario import ScenarioError, SeedOutcome, find, play
 __all__ = ["Different", "Sweep", "check_same"]
 
 SEEDS_PER_PROCESS = 500
-"""Runs after which a process is replaced, which limits the memory that user code accumulates."""
+"""The number of runs after which a worker process is replaced, to limit the effect of memory leaks."""
 LIMIT_S = 300.0
-"""Real seconds after which a run counts as hung. The slowest useful ones take about ten."""
+"""The default wall-clock timeout for one simulation, in seconds. Slow scenarios take about 10 seconds."""
 _LATE_S = 0.01
 _HASH_SEEDS = ("1", "271828")
-"""Two values of PYTHONHASHSEED under which sets of strings iterate differently."""
+"""Two PYTHONHASHSEED values that produce different iteration orders for sets of strings."""
 
 
 class Different(AssertionError):
@@ -69,9 +69,9 @@ class Sweep:
         self, target: str, seeds: Iterable[int], *, jobs: int = 1, limit_s: float | None = LIMIT_S
     ) -> None:
         if jobs < 1:
-            raise ValueError(f"jobs={jobs} must be at least 1")
+            raise ValueError(f"jobs must be at least 1, got {jobs}")
         if limit_s is not None and not limit_s > 0:
-            raise ValueError(f"limit_s={limit_s!r} must be above 0, or None for no limit")
+            raise ValueError(f"limit_s must be a positive number or None, got {limit_s!r}")
         self.target = target
         self.jobs = jobs
         self.limit_s = math.inf if limit_s is None else limit_s
@@ -80,7 +80,7 @@ class Sweep:
 
     @property
     def playing(self) -> list[int]:
-        """The seeds that are currently running."""
+        """The seeds of the simulations that are currently running."""
         return sorted(worker.seed for worker in self._workers.values())
 
     def __iter__(self) -> Iterator[SeedOutcome]:
@@ -124,7 +124,8 @@ class Sweep:
 def check_same(target: str, *seeds: int) -> list[SeedOutcome]:
     """Check that a scenario is deterministic by running each seed twice.
 
-    The two runs use separate processes, with different string hashing and opposite seed orders.
+    The two runs use separate processes with different values of PYTHONHASHSEED. The second process runs the seeds in
+    reverse order.
 
     Returns:
         The outcome of each seed. A failing scenario is reported in its outcome and does not raise.
@@ -137,8 +138,8 @@ def check_same(target: str, *seeds: int) -> list[SeedOutcome]:
     for seed in seeds:
         if one[seed].digest != other[seed].digest:
             raise Different(
-                f"seed {seed} of {target} gave two different runs, digests {one[seed].digest[:16]} and "
-                f"{other[seed].digest[:16]}. {_difference(target, seed)}"
+                f"{target} is not deterministic: two runs with seed {seed} produced different traces (digests "
+                f"{one[seed].digest[:16]} and {other[seed].digest[:16]}). {_difference(target, seed)}"
             )
     return [one[seed] for seed in seeds]
 
@@ -158,22 +159,29 @@ def _play_twice(
             for worker, seed, its in zip(workers, pair, outcomes, strict=True):
                 outcome = its[seed] = worker.outcome()
                 if not outcome.digest:
-                    raise Different(f"seed {seed} of {target} produced no trace to compare: {outcome.error}")
+                    raise Different(
+                        f"cannot compare runs of {target}: seed {seed} produced no trace: {outcome.error}"
+                    )
         return outcomes
 
 
 def _difference(target: str, seed: int) -> str:
-    """Run a seed twice more and describe the first difference between the traces."""
+    """Run a scenario twice with the same seed, and describe the first difference between the two event traces."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-sim-") as folder:
         one, other = _play_twice(target, [seed], f"{folder}/")
         if one[seed].digest == other[seed].digest:
-            return "The seed is deterministic on its own, so state must be leaking from one run to the next."
+            return "The runs match when this seed is run alone, so state must be leaking between runs."
         first, second = (
             Path(folder, hash_seed).read_text(encoding="utf-8").splitlines() for hash_seed in _HASH_SEEDS
         )
     lines = next((pair for pair in itertools.zip_longest(first, second) if pair[0] != pair[1]), None)
-    where = "\n".join(f"  {line or '(no more events)'}" for line in lines or ["(among events not kept)"])
-    return f"The first difference:\n{where}\nLook for sets of strings, the wall clock and unseeded random numbers."
+    where = "\n".join(
+        f"  {line or '(no more events)'}" for line in lines or ["(in an event that is no longer in memory)"]
+    )
+    return (
+        f"The first difference:\n{where}\nCommon causes are iterating over a set of strings, "
+        "reading the system clock and using unseeded random numbers."
+    )
 
 
 class _Worker:
@@ -201,7 +209,7 @@ class _Worker:
         return self._process.is_alive() and self._played < SEEDS_PER_PROCESS
 
     def begin(self, seed: int) -> None:
-        """Tell the worker process to run the scenario with this seed. The process may still be starting."""
+        """Send a seed to the worker process, which runs the scenario with it once the process has started."""
         self.seed = seed
         self._began_s = time.monotonic()
         with contextlib.suppress(BrokenPipeError):  # `take` reports that the worker died
@@ -212,7 +220,7 @@ class _Worker:
         return time.monotonic() - self._began_s
 
     def take(self) -> SeedOutcome | None:
-        """Read one message from the worker and return the outcome in it, or None if it is only a ready signal."""
+        """Read one message from the worker process and return its outcome, or None for the startup message."""
         try:
             message: dict[str, Any] = json.loads(self.connection.recv_bytes())
         except (EOFError, ConnectionResetError):
@@ -243,7 +251,7 @@ class _Worker:
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         if not self._ready:
             raise RuntimeError(
-                f"a process died before it could run {self._target} ({how}); see stderr for details"
+                f"a worker process exited before it could run {self._target} ({how}); see stderr for details"
             )
         return SeedOutcome(self.seed, f"the worker process died: {how}", "", 0, 0.0)
 

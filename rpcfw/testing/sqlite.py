@@ -78,7 +78,7 @@ class Connection:
         """Return a new cursor."""
         if not self._vfs.has_power():
             raise sqlite3.OperationalError(
-                "the disk lost power since this database was opened; open it again"
+                "the simulated disk lost power after this database was opened; reopen the database"
             )
         try:
             return Cursor(self.apsw.cursor())

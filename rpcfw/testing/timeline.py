@@ -1,4 +1,4 @@
-"""Renders a trace as text, with a lane for each host, or as a self-contained HTML page.
+"""Renders a trace as text, with one column per host, or as a self-contained HTML page.
 
 Only the events still in memory are shown, along with a count of earlier ones. The page template is timeline.html.
 Modelled on ITU-T Z.120 message sequence charts and on ShiViz (Beschastnikh et al., CACM 59(8), 2016).
@@ -23,7 +23,7 @@ FAULTS = frozenset(
 CURES = frozenset({"heal", "restart", "restore", "resume", "start"})
 """Kinds of event that are drawn as the end of a fault."""
 DOWN: Mapping[str, str] = {"crash": "down", "cut": "down", "kill": "down", "stop": "down", "pause": "paused"}
-"""Kinds of event after which a host is inactive, and how that is drawn."""
+"""Maps each kind of event that makes a host inactive to the state shown in the timeline."""
 UP = frozenset({"restart", "restore", "resume", "start"})
 """Kinds of event after which a host is active again. "heal" is excluded, because other faults may remain."""
 
@@ -59,7 +59,10 @@ class Arrow(NamedTuple):
 
 
 def arrows_of(events: Sequence[Event]) -> list[Arrow]:
-    """Return an arrow for each message, sorted by the row in which it starts. A duplicated message has two arrows."""
+    """Return a timeline `Arrow` for each network message, sorted by starting row.
+
+    A duplicated message has two arrows.
+    """
     sent: dict[Detail, int] = {}
     ended: set[Detail] = set()
     arrows: list[Arrow] = []
@@ -94,10 +97,10 @@ FAILURE_LINES = 200
 
 
 def as_text(trace: Trace, *, last: int | None = None) -> str:
-    """Render a trace as text, with one line per event and one lane per host.
+    """Render a trace as text, with one line per event and one column per host.
 
-    A hollow arrowhead marks a sent message, a filled one its arrival, and a cross its loss. A dotted lane means that
-    the host is down or paused.
+    A hollow arrowhead marks a sent message, a filled arrowhead a received message, and a cross a lost message. A dotted
+    line means that the host is down or paused.
 
     Args:
         trace: the trace of a simulation.
@@ -129,7 +132,7 @@ def as_text(trace: Trace, *, last: int | None = None) -> str:
 
 
 def as_html(trace: Trace, *, title: str = "Timeline") -> str:
-    """Render a trace as a self-contained HTML page, with hosts as lanes, messages as arrows and faults as marks.
+    """Render a trace as a self-contained HTML page, with a sequence diagram of hosts, messages and faults.
 
     The page supports zooming, searching and details on hover. Identical traces produce identical pages. Each event adds
     about 100 bytes.

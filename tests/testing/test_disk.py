@@ -87,7 +87,7 @@ def test_a_missing_file_and_a_closed_one_are_named() -> None:
         pass
     with pytest.raises(ValueError, match="the file 'log' is closed"):
         file.write(b"x")
-    with pytest.raises(ValueError, match="offset=-1 is negative"):
+    with pytest.raises(ValueError, match="offset must not be negative, got -1"):
         disk.open("log").pread(1, -1)
 
 
@@ -202,7 +202,7 @@ def test_a_file_of_an_earlier_life_is_of_no_use() -> None:
     file = disk.open("log")
     disk.crash()
     for use in (file.fsync, file.read, lambda: file.write(b"x"), lambda: file.truncate(0), lambda: file.size):
-        with pytest.raises(OSError, match=r"lost power .* open it again: 'log'") as caught:
+        with pytest.raises(OSError, match=r"lost power .* reopen the file: 'log'") as caught:
             use()
         assert caught.value.errno == errno.EIO
 

@@ -158,16 +158,16 @@ def test_what_json_cannot_hold_is_named() -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("{", "line 2: not JSON"),
-        ("[]", "line 2: .*exactly the fields client, op, .* has list"),
+        ("{", "line 2: invalid JSON"),
+        ("[]", "line 2: .*exactly the fields client, op, .* got list"),
         ('{"client": 1}', "exactly the fields"),
         (line(extra=1), "exactly the fields"),
-        (line(status="done"), "status is 'done'; expected one of ok, fail, unknown"),
-        (line(args=1), "args is 1; expected a list"),
-        (line(call="now"), "call is 'now'; expected a time"),
-        (line(call=True), "call is True; expected a time"),
-        (line(**{"return": None}), "return is null, but the status is ok"),
-        (line(**{"return": 0.5}), "no earlier than the call at 1.0"),
+        (line(status="done"), "'status' must be 'ok', 'fail' or 'unknown', got 'done'"),
+        (line(args=1), "'args' must be a list, got 1"),
+        (line(call="now"), "'call' must be a time in seconds, got 'now'"),
+        (line(call=True), "'call' must be a time in seconds, got True"),
+        (line(**{"return": None}), "'status' must be 'unknown' if 'return' is null, got 'ok'"),
+        (line(**{"return": 0.5}), "no earlier than 'call' \\(1.0\\), got 0.5"),
     ],
 )
 def test_a_line_that_is_no_operation_is_refused_with_its_number(text: str, reason: str) -> None:

@@ -363,7 +363,7 @@ def test_a_counterexample_reads_like_a_story() -> None:
     before = op("n", "read", at=(1.2, 1.3), result=1)
     afterwards = op("n", "read", at=(6, 7), result=1)
     assert str(check_kv([*STALE_READ, before, afterwards])).splitlines() == [
-        "key x: no order explains these 3 operations, whenever the other 1 took effect, if at all:",
+        "key x: no order explains these 3 operations, regardless of the other 1:",
         "  a write x 1  (ok, 0.000000 .. 1.000000)",
         "  a write x 2  (ok, 2.000000 .. 3.000000)",
         "  b read x -> 1  (ok, 4.000000 .. 5.000000)",

@@ -323,7 +323,7 @@ def test_single_appends_and_reads_are_transactions_of_one_step() -> None:
 def test_an_anomaly_reads_like_a_story() -> None:
     kinds, operations = PLANTED["G-single: one update is read, the other that came with it is not"]
     assert str(check_list_append(operations)).splitlines() == [
-        "G-single, read skew: a transaction read a state from before another one that it must come after:",
+        "G-single, read skew: a transaction missed a write made by a transaction that precedes it:",
         "  T1: c: read x -> [1], read y -> []  (ok, 0.000000 .. 1.000000)",
         "  T2: c: append 1 to x, append 1 to y  (ok, 0.000000 .. 1.000000)",
         "  T1 before T2: T1 read y empty, without T2's 1",
@@ -418,7 +418,7 @@ def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
             Operation("a", "write", "x", [1], None, "ok", 0, 1),
             "use `txn [steps]`, `append [element]` or `read []`",
         ),
-        (Operation("a", "read", "x", [], "text", "ok", 0, 1), "read 'text', which is not a list"),
+        (Operation("a", "read", "x", [], "text", "ok", 0, 1), "must be a list, got 'text'"),
         (
             Operation("a", "txn", None, [["w", "x", 1]], [["w", "x", 1]], "ok", 0, 1),
             "['w', 'x', 1] is not a valid step",

@@ -341,7 +341,7 @@ def test_cleaning_up_that_never_ends_is_told() -> None:
         sim_loop().left = asyncio.create_task(stubborn(), name="stubborn")  # type: ignore[attr-defined]
         await asyncio.sleep(1)
 
-    with pytest.raises(DeadlockError, match=r"3600 s has passed.*\n.*stubborn"):
+    with pytest.raises(DeadlockError, match=r"3600 s was exceeded.*\n.*stubborn"):
         run(main)
     gc.collect()  # what asyncio logs of the task that is left belongs to this test
 
@@ -383,7 +383,7 @@ def test_a_loop_that_waits_for_nothing_names_its_tasks_and_what_they_wait_for() 
 
 
 def test_a_timer_at_infinity_is_nothing_to_wait_for() -> None:
-    with pytest.raises(DeadlockError, match="deadlock: nothing is ready"):
+    with pytest.raises(DeadlockError, match="deadlock: all tasks are blocked"):
         run(lambda: asyncio.sleep(float("inf")))
 
 
@@ -433,5 +433,5 @@ def test_the_limit_of_time_ends_a_run() -> None:
         while True:
             await asyncio.sleep(7)
 
-    with pytest.raises(DeadlockError, match=r"limit of 100 s has passed \(98 s after"):
+    with pytest.raises(DeadlockError, match=r"limit of 100 s was exceeded \(98 s after"):
         run(main, limit_s=100)

@@ -154,7 +154,9 @@ def test_a_held_host_is_named_when_all_wait_for_it() -> None:
         sim_loop().hold(machine)
         await sim_loop().create_task(asyncio.sleep(1), name="work", context=context_on(machine))
 
-    with pytest.raises(DeadlockError, match=r"work on orders: (.|\n)*orders is held, 1 callbacks ready"):
+    with pytest.raises(
+        DeadlockError, match=r"work on orders: (.|\n)*orders is paused with 1 pending callback"
+    ):
         run(main)
 
 

@@ -52,5 +52,5 @@ def test_an_observer_that_attaches_nobody_is_named():
         def attach(self, owner):
             self.owner = owner
 
-    with pytest.raises(TypeError, match=r"Forgetful.attach\(\) returned None: return an observer"):
+    with pytest.raises(TypeError, match=r"Forgetful.attach\(\) must return an Observer .*, got None"):
         rpcfw.serve(Greeter(), observers=[Forgetful()])

@@ -685,7 +685,7 @@ def test_a_network_that_loses_more_loses_it_on_every_way_and_changes_nothing_els
         alone.sendto(b"x")
         await asyncio.sleep(1)
         assert mailbox.letters == [b"x"]  # no way between hosts
-        with pytest.raises(ValueError, match=r"probability=1\.5"):
+        with pytest.raises(ValueError, match=r"probability must be .*, got 1\.5"):
             world.network.lossy(1.5)
 
     simulate(scenario, usual)
@@ -735,7 +735,7 @@ def test_conditions_out_of_range_say_so() -> None:
     for name, value in wrong.items():
         with pytest.raises(ValueError, match=name):
             Conditions(**{name: value})
-    with pytest.raises(ValueError, match="median_s above 0"):
+    with pytest.raises(ValueError, match="median_s must be positive"):
         Latency(0)
     network = Network(random.Random(SEED))
     assert isinstance(network.host("orders"), NetHost)

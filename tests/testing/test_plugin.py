@@ -98,7 +98,7 @@ def test_a_failure_names_the_seed_and_the_command_that_replays_it(
     result.assert_outcomes(failed=1)
     replay = "to replay it: pytest test_it.py::test_fails --rpcfw-seed 7"
     result.stdout.fnmatch_lines(
-        [">*assert simulation.seed != 7", "E*assert 7 != 7", f"E*seed 7, after 7 that passed; {replay}"]
+        [">*assert simulation.seed != 7", "E*assert 7 != 7", f"E*seed 7 failed after 7 passed; {replay}"]
     )
 
 
@@ -145,7 +145,7 @@ def test_plain(simulation):
 """
     )
     result.assert_outcomes(failed=1)
-    result.stdout.fnmatch_lines(["E*seed 3, after 3 that passed;*"])
+    result.stdout.fnmatch_lines(["E*seed 3 failed after 3 passed;*"])
 
 
 @pytest.mark.slow
@@ -179,8 +179,16 @@ def test_a_skip_within_a_seed_skips_the_test(session: Session) -> None:
             "rpcfw_registry",
             "a test marked 'seeds' must use the fixture 'simulation'",
         ),
-        ("@pytest.mark.seeds(0)", "simulation", "*has no valid count; write @pytest.mark.seeds(100)*"),
-        ("@pytest.mark.seeds()", "simulation", "*has no valid count; write @pytest.mark.seeds(100)*"),
+        (
+            "@pytest.mark.seeds(0)",
+            "simulation",
+            "*invalid seed count in *; use a positive integer, as in @pytest.mark.seeds(100)*",
+        ),
+        (
+            "@pytest.mark.seeds()",
+            "simulation",
+            "*invalid seed count in *; use a positive integer, as in @pytest.mark.seeds(100)*",
+        ),
         ("@pytest.mark.seeds(3)", "simulation, cluster", "*fixture 'cluster' depends on 'simulation'*"),
     ],
 )
@@ -196,7 +204,7 @@ def test_a_mark_that_would_test_nothing_is_refused(
 def test_no_seeds_at_all_are_refused(session: Session) -> None:
     result = session(MANY, "--rpcfw-seeds", "0")
     assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*--rpcfw-seeds 0 must be at least 1*"])
+    result.stderr.fnmatch_lines(["*--rpcfw-seeds must be at least 1, got 0*"])
 
 
 # ------------------------------------------------------------------------------------------------ fixtures

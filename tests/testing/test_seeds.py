@@ -156,10 +156,13 @@ def test_what_a_run_has_left_is_freed_before_the_next() -> None:
     [
         ("{file}", "is not a valid scenario target; use module:function or file.py:function"),
         (":passes", "is not a valid scenario target"),
-        ("{file}:nothing", "has no 'nothing'; it has {file}:passes, {file}:fails, "),
+        (
+            "{file}:nothing",
+            "scenario 'nothing' not found in {file}; available scenarios: {file}:passes, {file}:fails, ",
+        ),
         ("{file}:takes_nothing", "define it as `async def takes_nothing(simulation: Simulation) -> None`"),
-        ("no_such_file.py:passes", "there is no file 'no_such_file.py'"),
-        ("no_such_module:passes", "there is no module 'no_such_module'"),
+        ("no_such_file.py:passes", "file 'no_such_file.py' not found"),
+        ("no_such_module:passes", "module 'no_such_module' not found"),
         (
             "broken.py:passes",
             "broken.py cannot be imported: ZeroDivisionError: division by zero (broken.py:1)",
@@ -246,15 +249,15 @@ def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_play
     assert hung == dict.fromkeys((1, 4), "timed out after 2 s")
     assert sorted(outcomes) == list(range(5))
     assert multiprocessing.active_children() == []
-    with pytest.raises(ValueError, match="limit_s=0"):
+    with pytest.raises(ValueError, match="limit_s must be a positive number or None, got 0"):
         Sweep(target("passes"), range(3), limit_s=0)
 
 
 def test_a_sweep_without_a_scenario_or_a_process_is_refused(target: Target) -> None:
-    with pytest.raises(ScenarioError, match="has no 'nothing'"):
+    with pytest.raises(ScenarioError, match="scenario 'nothing' not found"):
         list(Sweep(target("nothing"), range(3)))
     assert multiprocessing.active_children() == []
-    with pytest.raises(ValueError, match="jobs=0 must be at least 1"):
+    with pytest.raises(ValueError, match="jobs must be at least 1, got 0"):
         Sweep(target("passes"), range(3), jobs=0)
 
 
@@ -282,7 +285,9 @@ def test_two_hundred_scenarios_run_the_same_in_two_processes_and_each_seed_diffe
 def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_difference(
     target: Target,
 ) -> None:
-    with pytest.raises(Different, match=r"seed 4 of .* gave two different runs") as caught:
+    with pytest.raises(
+        Different, match=r"is not deterministic: two runs with seed 4 produced different traces"
+    ) as caught:
         check_same(target("lists_a_set"), 4)
     _, one, other, _ = str(caught.value).splitlines()
     assert one != other
@@ -297,6 +302,8 @@ def test_a_run_that_depends_on_the_ones_before_is_told(target: Target) -> None:
 
 @pytest.mark.slow
 def test_a_process_that_dies_leaves_nothing_to_compare(target: Target) -> None:
-    with pytest.raises(Different, match=r"seed 3 of .* produced no trace to compare: .* exit code 7"):
+    with pytest.raises(
+        Different, match=r"cannot compare runs of .*: seed 3 produced no trace: .* exit code 7"
+    ):
         check_same(target("dies_once"), 3)
     assert multiprocessing.active_children() == []

@@ -127,9 +127,9 @@ def test_a_failure_without_any_fault_shrinks_to_no_faults() -> None:
 
 
 def test_a_schedule_that_does_not_fail_is_not_shrunk() -> None:
-    with pytest.raises(ValueError, match=r"does not fail(.|\n)*1 s  crash"):
+    with pytest.raises(ValueError, match=r"does not reproduce the failure(.|\n)*1 s  crash"):
         shrink(CRASH, lambda _: False)
-    with pytest.raises(ValueError, match="attempts=0"):
+    with pytest.raises(ValueError, match="attempts must be at least 1, got 0"):
         shrink(CRASH, lambda _: True, attempts=0)
 
 

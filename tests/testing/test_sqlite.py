@@ -141,7 +141,7 @@ def test_a_connection_of_a_host_that_crashed_leaves_the_disk_alone(settings: str
     new.executescript("CREATE TABLE IF NOT EXISTS orders (note); INSERT INTO orders VALUES ('new')")
     seen: list[DiskOperation] = []
     disk.hook = seen.append
-    with pytest.raises(sqlite3.OperationalError, match="lost power since this database was opened"):
+    with pytest.raises(sqlite3.OperationalError, match="lost power after this database was opened"):
         old.rollback()
         old.execute("INSERT INTO orders VALUES ('ghost')")
     del old

@@ -112,7 +112,7 @@ async def test_a_file_in_place_of_the_directory_is_named(tmp_path: Path) -> None
 
 async def test_a_directory_belongs_to_one_storage_at_a_time(tmp_path: Path) -> None:
     async with FileStorage(tmp_path) as files:
-        with pytest.raises(BlockingIOError, match="is using this directory"):
+        with pytest.raises(BlockingIOError, match="locked by another storage instance"):
             FileStorage(tmp_path)
         await files.append("log", b"x")
     async with FileStorage(tmp_path) as files:
@@ -239,5 +239,5 @@ async def test_after_a_sync_that_failed_a_later_one_does_not_bring_the_data_back
 
 def test_conditions_out_of_range_are_told() -> None:
     for options in ({"failure": 2.0}, {"stall": -1.0}, {"sync_s": -0.1}, {"capacity_bytes": -1}):
-        with pytest.raises(ValueError, match=f"{next(iter(options))}="):
+        with pytest.raises(ValueError, match=f"^{next(iter(options))} must be .*, got"):
             DiskConditions(**options)  # type: ignore[arg-type]

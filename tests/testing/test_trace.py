@@ -141,8 +141,10 @@ def test_addresses_are_taken_out_of_texts_and_details() -> None:
 
 def test_a_detail_that_could_differ_between_equal_runs_is_refused_by_name() -> None:
     trace = Trace(ticking())
-    with pytest.raises(TypeError, match=r"detail hosts=\{'a'\} of 'partition' is a set; record a str"):
+    with pytest.raises(
+        TypeError, match=r"field 'hosts' of a 'partition' event must be a str.*got set: \{'a'\}"
+    ):
         trace.record("partition", "", "", hosts={"a"})  # type: ignore[arg-type]
     assert (trace.recorded, trace.lines) == (0, [])
-    with pytest.raises(ValueError, match="keep=-1 is negative"):
+    with pytest.raises(ValueError, match="keep must not be negative, got -1"):
         Trace(ticking(), keep=-1)

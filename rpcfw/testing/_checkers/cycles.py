@@ -1,4 +1,4 @@
-"""The dependency graph of transactions, and detection of the cycles that Adya defines.
+"""The dependency graph of transactions, and detection of the cycles that violate serializability.
 
 The graph only stores node numbers and edge types; the `list_append` module maps them to transactions. The cycle types
 are from Adya's thesis (1999, section 3.3). Components are found with an iterative version of Tarjan's algorithm.
@@ -41,7 +41,10 @@ class Cycle:
 
 
 class Graph:
-    """A directed graph of dependencies between numbered transactions. A pair can have one edge of each type."""
+    """A directed graph of dependencies between numbered transactions.
+
+    Two transactions can be connected by one edge of each dependency type.
+    """
 
     def __init__(self, size: int) -> None:
         self.after: list[dict[int, int]] = [{} for _ in range(size)]
@@ -51,9 +54,9 @@ class Graph:
         self.after[first][second] = self.after[first].get(second, 0) | kind
 
     def cycles(self) -> Iterator[Cycle]:
-        """Yield a short cycle of each type for each strongly connected component.
+        """Yield a short dependency cycle of each `CycleKind` found in each strongly connected component.
 
-        A G2 cycle is only reported if the component has no cycle of another type.
+        A G2 (write skew) cycle is only reported if the component has no cycle of another type.
         """
         for scc in self._components(range(len(self.after)), FLOW | RW):
             if len(scc) > 1:
@@ -90,7 +93,7 @@ class Graph:
     def _closing(self, scc: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
         """Return the edges that close a cycle through edges of the types in `mask`.
 
-        Many edges are checked at once, with one bit each, in a single pass over the components in topological order.
+        Edges are checked in batches, using a bit set to track reachability between strongly connected components.
         """
         within = set(scc)
         components = self._components(scc, mask, within)
@@ -115,7 +118,7 @@ class Graph:
     ) -> Cycle | None:
         """Return the shortest cycle that starts with one of `edges` and continues along edges of the types in `mask`.
 
-        Only some of the starting edges are tried.
+        To limit the running time on large graphs, only the first few entries of `edges` may be tried.
         """
         best: list[int] | None = None
         for first, second in edges[: max(1, _NODES_WALKED // len(within))]:

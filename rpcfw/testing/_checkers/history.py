@@ -17,10 +17,10 @@ from typing import Any, Literal, cast
 from rpcfw._core.text.text_input import TextError, json_of, lines_of
 
 Status = Literal["ok", "fail", "unknown"]
-""""ok" took effect, "fail" did not, and "unknown" may take effect at any time after the call."""
+"""Whether an operation took effect ("ok"), did not ("fail"), or may take effect at any later time ("unknown")."""
 
 FIELDS = ("client", "op", "key", "args", "result", "status", "call", "return")
-"""The fields of each line, in order."""
+"""The fields of each JSON line in a history file, in order."""
 FORMAT = 1
 """The version of the file format. Lines without a version have format 0."""
 
@@ -104,7 +104,7 @@ class Operation:
         try:
             members = json_of(line)
         except TextError as error:
-            raise HistoryError(f"not JSON ({error.reason}): {line[:80]!r}") from error
+            raise HistoryError(f"invalid JSON ({error.reason}): {line[:80]!r}") from error
         if isinstance(members, dict):
             written = members.pop("format", 0)
             if not isinstance(written, int) or written > FORMAT:
@@ -114,9 +114,7 @@ class Operation:
                 )
         if not isinstance(members, dict) or set(members) != set(FIELDS):
             names = sorted(members) if isinstance(members, dict) else type(members).__name__
-            raise HistoryError(
-                f"an operation must have exactly the fields {', '.join(FIELDS)}; this line has {names}"
-            )
+            raise HistoryError(f"an operation must have exactly the fields {', '.join(FIELDS)}, got {names}")
         operation = cls(*(members[name] for name in FIELDS))
         _validate(operation)
         return operation
@@ -135,12 +133,12 @@ class Operation:
 class History:
     """A record of client operations, in call order, for the consistency checkers.
 
-    All clients share one clock, and no two events have the same timestamp. If the clock has not advanced, an event gets
-    the next larger float, which preserves the order.
+    All clients share one clock, and no two events have the same timestamp. If the clock has not advanced between two
+    events, the second timestamp is increased slightly to preserve their order.
 
     Args:
-        clock: a monotonic function that returns seconds and is the same for all hosts. Defaults to the global time of
-            the running loop.
+        clock: a monotonic function that returns seconds and is the same for all hosts. Defaults to the running event
+            loop's clock, ignoring simulated clock drift.
 
     Example:
         ```python
@@ -270,17 +268,17 @@ def _copy(value: Any) -> Any:
 
 def _validate(operation: Operation) -> None:
     if operation.status not in ("ok", "fail", "unknown"):
-        raise HistoryError(f"status is {operation.status!r}; expected one of ok, fail, unknown")
+        raise HistoryError(f"'status' must be 'ok', 'fail' or 'unknown', got {operation.status!r}")
     if not isinstance(operation.args, list):
-        raise HistoryError(f"args is {operation.args!r}; expected a list")
+        raise HistoryError(f"'args' must be a list, got {operation.args!r}")
     if not _is_time(operation.called):
-        raise HistoryError(f"call is {operation.called!r}; expected a time in seconds")
+        raise HistoryError(f"'call' must be a time in seconds, got {operation.called!r}")
     if operation.returned is None:
         if operation.status != "unknown":
-            raise HistoryError(f"return is null, but the status is {operation.status}; expected unknown")
+            raise HistoryError(f"'status' must be 'unknown' if 'return' is null, got {operation.status!r}")
     elif not _is_time(operation.returned) or operation.returned < operation.called:
         raise HistoryError(
-            f"return is {operation.returned!r}; expected a time no earlier than the call at {operation.called}"
+            f"'return' must be a time no earlier than 'call' ({operation.called}), got {operation.returned!r}"
         )
 
 

@@ -31,7 +31,8 @@ class Counterexample:
     Attributes:
         operations: the conflicting operations, in call order.
         others: the number of other operations on the key.
-        minimal: whether every operation is needed for the conflict. False if the reduction ran out of time.
+        minimal: whether every operation is needed for the conflict. False if minimization was skipped or reached its
+            step limit.
         text: a description of the operations and their longest valid order.
     """
 
@@ -66,7 +67,9 @@ class LinearizabilityResult:
         if self:
             return f"linearizable: {self.checked} operations"
         parts = [str(counterexample) for counterexample in self.counterexamples]
-        parts += [f"key {shorten(key)}: undecided, too many orders to try" for key in self.undecided]
+        parts += [
+            f"key {shorten(key)}: undecided, the search exceeded max_configurations" for key in self.undecided
+        ]
         return "\n".join(parts)
 
 
@@ -94,8 +97,8 @@ def check_linearizable(
 ) -> LinearizabilityResult:
     """Check that a history is linearizable with respect to a model. Each key is checked separately.
 
-    An operation that returns at the same time as another is called counts as concurrent with it. Failed operations are
-    ignored. Unknown operations may have happened at any time after their call, or not at all.
+    If one operation returns at the instant that another starts, the two are treated as concurrent. Failed operations
+    are ignored. Operations with an unknown outcome may have happened at any time after their call, or not at all.
 
     Args:
         history: the operations to check.
@@ -191,7 +194,7 @@ def _prefix(
 def _describe(key: Hashable, needed: list[Operation], free: list[Operation], model: Model) -> str:
     lines = [f"key {shorten(key)}: no order explains these {len(needed)} operations:"]
     if free:
-        lines[0] = lines[0][:-1] + f", whenever the other {len(free)} took effect, if at all:"
+        lines[0] = lines[0][:-1] + f", regardless of the other {len(free)}:"
     if len(needed) > _MAX_SHOWN:
         lines.append(f"  .. {len(needed) - _MAX_SHOWN} earlier ones")
     lines += [f"  {operation}" for operation in needed[-_MAX_SHOWN:]]

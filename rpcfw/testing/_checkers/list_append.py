@@ -38,12 +38,12 @@ _MEANING = {
     Kind.G0: "dirty write: transactions overwrote each other in a cycle",
     Kind.G1A: "aborted read: an append of a failed transaction was read",
     Kind.G1B: "intermediate read: only some of a transaction's appends to one key were read",
-    Kind.G1C: "circular information flow: each transaction saw or overwrote the one before, in a cycle",
-    Kind.G_SINGLE: "read skew: a transaction read a state from before another one that it must come after",
+    Kind.G1C: "circular information flow: transactions read or overwrote each other's writes in a cycle",
+    Kind.G_SINGLE: "read skew: a transaction missed a write made by a transaction that precedes it",
     Kind.G2: "write skew: each transaction read a value that another then overwrote",
     Kind.LOST_UPDATE: "transactions read the same version of a key and appended to it without seeing each other",
-    Kind.INTERNAL: "a transaction disagrees with itself",
-    Kind.DUPLICATE: "an element is in a list twice: one append took effect more than once",
+    Kind.INTERNAL: "a transaction's own reads and appends are inconsistent",
+    Kind.DUPLICATE: "an element appears twice in a list: one append took effect more than once",
     Kind.UNWRITTEN: "an element was read but never appended",
     Kind.INCOMPATIBLE: "two reads of one key, neither of which is a prefix of the other",
 }
@@ -113,7 +113,7 @@ def check_list_append(history: Iterable[Operation], *, strict: bool = False) -> 
 
 @dataclass(slots=True)
 class _Read:
-    """A transaction's read of a list, stored both with and without the elements it appended itself."""
+    """A list that a transaction read. `whole` includes the transaction's own appends, and `version` excludes them."""
 
     reader: int
     version: tuple[Hashable, ...]
@@ -187,13 +187,13 @@ class _Check:
                 self._found(
                     Kind.INTERNAL,
                     [number],
-                    f"T1 appended {shorten(mine)} to {key}, then read the key without it",
+                    f"T1 appended {shorten(mine)} to {key}, but its next read did not end with those elements",
                 )
             elif seen.setdefault(key, version) != version:
                 self._found(
                     Kind.INTERNAL,
                     [number],
-                    f"T1 read {key} as {shorten(seen[key])}, then as {shorten(version)} with its own left out",
+                    f"T1 read {key} as {shorten(seen[key])}, then as {shorten(version)} (excluding its own appends)",
                 )
             else:
                 record.reads.append(_Read(number, version, value))
@@ -207,7 +207,7 @@ class _Check:
                     self.committed[pending.pop(element)] = True
 
     def _find_order(self, key: Key, record: _KeyRecord) -> bool:
-        """Infer the order of appends to a key from the longest list read. Returns False if an element repeats."""
+        """Infer the order of a list's elements from its longest read, and return False if that read has duplicates."""
         failed = {e for e, n in record.writer.items() if self.operations[n].status == "fail"}
         clean: list[_Read] = []
         for read in record.reads:
@@ -215,7 +215,7 @@ class _Check:
                 clean.append(read)
                 continue
             dirty = next(element for element in read.whole if element in failed)
-            text = f"T2 read {dirty!r} of {key}, which T1 appended; T1 had failed"
+            text = f"T2 read {dirty!r} from {key}, which was appended by the failed transaction T1"
             self._found(Kind.G1A, [record.writer[dirty], read.reader], text)
         if not clean:
             record.reads = []
@@ -224,13 +224,11 @@ class _Check:
         record.order = longest.whole
         if len(set(record.order)) < len(record.order):
             twice = next(e for at, e in enumerate(record.order) if e in record.order[:at])
-            self._found(
-                Kind.DUPLICATE, [longest.reader], f"{twice!r} is in T1's read of {key} more than once"
-            )
+            self._found(Kind.DUPLICATE, [longest.reader], f"T1 read {twice!r} more than once in {key}")
             return False
         unwritten = [element for element in record.order if element not in record.writer]
         if unwritten:
-            self._found(Kind.UNWRITTEN, [longest.reader], f"T1 read {shorten(unwritten)} of {key}")
+            self._found(Kind.UNWRITTEN, [longest.reader], f"T1 read {shorten(unwritten)} from {key}")
         record.reads = []
         for read in clean:
             if record.order[: len(read.whole)] == read.whole:
@@ -240,7 +238,7 @@ class _Check:
             self._found(
                 Kind.INCOMPATIBLE,
                 [longest.reader, read.reader],
-                f"at place {at} of {key} T1 read {record.order[at]!r}, T2 {read.whole[at]!r}",
+                f"at index {at} of {key}, T1 read {record.order[at]!r} but T2 read {read.whole[at]!r}",
             )
         return True
 
@@ -296,7 +294,7 @@ class _Check:
         for read in record.reads:
             for element in record.appends.get(read.reader, ()):
                 if place.get(element, len(place)) < len(read.version):
-                    text = f"T1 read its own {element!r} of {key} before appending it"
+                    text = f"T1 read {element!r} from {key} before appending it"
                     self._found(Kind.INTERNAL, [read.reader], text)
 
     def _check_whole(self, key: Key, record: _KeyRecord, read: _Read, place: dict[Hashable, int]) -> None:
@@ -304,7 +302,7 @@ class _Check:
         writer = record.writer[last]
         elements = record.appends[writer]
         if writer != read.reader and place.get(elements[-1], len(place)) >= len(read.version):
-            text = f"T1 appended {shorten(elements)} to {key}; what T2 read ends with {last!r}"
+            text = f"T1 appended {shorten(elements)} to {key}, but the list that T2 read ends with {last!r}"
             self._found(Kind.G1B, [writer, read.reader], text)
 
     def _depend_on_time(self) -> None:
@@ -351,9 +349,9 @@ _UNREAD_LINKED = 64
 
 
 def _following(record: _KeyRecord) -> list[int]:
-    """Return a list that maps each position in a key's version order to the next element with a known writer.
+    """Return, for each position in a key's list, the index of the next element that a known transaction appended.
 
-    Each entry is the index of that element, or the length of the order if there is none.
+    If there is no such element, the entry is the length of the list.
     """
     following = [len(record.order)] * (len(record.order) + 1)
     for at in range(len(record.order) - 1, -1, -1):

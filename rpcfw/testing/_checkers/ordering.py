@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 from rpcfw.testing._checkers.history import Operation, freeze
 
 MAX_CONFIGURATIONS = 1_000_000
-"""The maximum number of configurations stored for one key (about 300 MB) before it is reported as undecided."""
+"""The maximum number of search states stored for one key (about 300 MB) before it is reported as undecided."""
 
 
 class Model(Protocol):
@@ -43,9 +43,13 @@ class Model(Protocol):
 class _Configuration(NamedTuple):
     """A state of the linearizability search: the operations ordered so far, and the object's resulting state.
 
-    Known operations with an index below `base` are all ordered. The bit mask `window` marks the later known operations
-    that are ordered, and `taken` marks the ordered operations with an unknown outcome. If the most recently ordered
-    operation has an unknown outcome, `last` is true and `before` is the model state before that operation.
+    Attributes:
+        base: the number of leading successful operations that have all been ordered.
+        window: a bit mask of the later successful operations that have been ordered.
+        taken: a bit mask of the operations with an unknown outcome that have been ordered.
+        state: the model's state after the ordered operations.
+        last: whether the most recently ordered operation has an unknown outcome.
+        before: the model's state before that operation, if `last` is true.
     """
 
     base: int
@@ -59,9 +63,11 @@ class _Configuration(NamedTuple):
 class Search:
     """A depth-first search for a sequential order of concurrent operations that explains their results.
 
-    Three rules keep the set of visited configurations small. A configuration is skipped if it has already failed with
-    a subset of its unknown operations. A read-only operation is ordered as soon as possible. An unknown operation is
-    left out if the next operation overwrites its effect.
+    Three optimizations reduce the search space:
+
+    - A search state is skipped if it was already visited using only some of the same unknown-outcome operations.
+    - A read-only operation is placed as early as possible.
+    - An operation with an unknown outcome is omitted if the next operation overwrites its effect.
     """
 
     def __init__(
@@ -123,7 +129,7 @@ class Search:
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
-        """Return the completed operations that could come next in the order, and a cutoff time for the others.
+        """Return the indexes of the successful operations that can be ordered next, and their earliest return time.
 
         An operation with an unknown outcome can only come next if it was called by that time.
         """
@@ -150,7 +156,7 @@ class Search:
                 legal = [(index, after)]
                 break
             legal.append((index, after))
-        legal.sort(key=lambda move: self._returned[move[0]])  # they usually happened in this order
+        legal.sort(key=lambda move: self._returned[move[0]])  # operations usually take effect in return order
         for index, after in legal:
             base, window = _take(at.base, at.window, index)
             yield self.known[index], _Configuration(base, window, at.taken, after, False, None)
@@ -185,7 +191,7 @@ def _take(base: int, window: int, index: int) -> tuple[int, int]:
 def return_time(operation: Operation) -> float:
     """Return the time at which a successful operation returned."""
     if operation.returned is None:
-        raise ValueError(f"{operation} has the status ok but no return time")
+        raise ValueError(f"operation {operation} has status 'ok' but no return time")
     return operation.returned
 
 

@@ -33,11 +33,13 @@ def read_steps(operation: Operation) -> list[Step]:
         raise ValueError(
             f"{operation}: the result of a successful txn must be its {len(asked)} steps with the reads filled in"
         )
-    told = [_step(operation, part) for part in operation.result]
-    for one, other in zip(asked, told, strict=True):
+    returned = [_step(operation, part) for part in operation.result]
+    for one, other in zip(asked, returned, strict=True):
         if one[:2] != other[:2] or (one[0] == "append" and one != other):
             raise ValueError(f"{operation}: the requested step was {one}, but the result has {other}")
-    return [(name, key, _list_read(operation, value) if name == "r" else value) for name, key, value in told]
+    return [
+        (name, key, _list_read(operation, value) if name == "r" else value) for name, key, value in returned
+    ]
 
 
 def _step(operation: Operation, part: Any) -> Step:
@@ -52,7 +54,7 @@ def _step(operation: Operation, part: Any) -> Step:
 def _list_read(operation: Operation, value: Any) -> tuple[Hashable, ...]:
     frozen = freeze(() if value is None else value)
     if not isinstance(frozen, tuple):
-        raise ValueError(f"{operation}: the operation read {value!r}, which is not a list")
+        raise ValueError(f"{operation}: the result of a read must be a list, got {value!r}")
     return cast("tuple[Hashable, ...]", frozen)
 
 

@@ -48,8 +48,8 @@ class DiskConditions:
         stall: the probability that an operation stalls, as on a busy or failing disk.
         stall_s: the additional latency of a stalled operation.
         failure: the probability that an operation fails with EIO. A failed sync loses data.
-        capacity_bytes: the maximum total size of all files, or None for no limit. A write that exceeds it stores the
-            part that fits and then fails with ENOSPC.
+        capacity_bytes: the maximum total size of all files, or None for no limit. A write that exceeds the limit is
+            partially applied and then fails with ENOSPC.
 
     Raises:
         ValueError: if a value is out of range.
@@ -68,7 +68,7 @@ class DiskConditions:
         check_delays(read_s=self.read_s, write_s=self.write_s, sync_s=self.sync_s, stall_s=self.stall_s)
         if self.capacity_bytes is not None and self.capacity_bytes < 0:
             raise ValueError(
-                f"capacity_bytes={self.capacity_bytes!r} must be 0 or more, or None for no limit"
+                f"capacity_bytes must be a non-negative integer or None, got {self.capacity_bytes!r}"
             )
 
     def draw(self, step: Literal["read", "write", "sync"], rng: random.Random) -> float:

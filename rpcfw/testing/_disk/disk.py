@@ -81,9 +81,9 @@ class Disk:
         self.hook: Hook | None = None
         """Called before each operation takes effect. Raise `OSError` from it to make the operation fail."""
         self.life = 0
-        """The number of crashes. Files opened before the last crash can no longer be used."""
+        """The number of times the disk has crashed. Files opened before the last crash can no longer be used."""
         self.shared: dict[str, SharedFile] = {}
-        """State that connections to a file share, such as locks. A crash clears it."""
+        """Per-file state shared by database connections, such as locks. Cleared on a crash."""
         self._past: list[weakref.ref[SharedFile]] = []  # shared state from before earlier crashes
         self._rng = rng
         self._names: dict[str, Inode] = {}
@@ -142,8 +142,8 @@ class Disk:
     def crash(self, *, torn: bool = True, holes: bool = True, bit_rot: float | None = None) -> list[str]:
         """Simulate a power loss: randomly discard unsynced changes and invalidate all open files.
 
-        The directory and each file keep a random prefix of their unsynced changes. The disk is usable again
-        immediately, unless you set `powered` to False.
+        For the directory and for each file, a random number of the oldest unsynced changes survive. The disk is usable
+        again immediately, unless you set `powered` to False.
 
         Args:
             torn: whether the last surviving write may be incomplete.
@@ -196,10 +196,12 @@ class Disk:
     def check_power(self, name: str) -> None:
         """Raise `OSError` (EIO) if the disk has no power."""
         if not self.powered:
-            raise OSError(errno.EIO, "the host of this disk has crashed and is still down", name)
+            raise OSError(
+                errno.EIO, "cannot access the disk because its host has crashed and is still down", name
+            )
 
     def lies(self) -> bool:
-        """Return True, with probability `fsync_lies`, if an fsync should succeed without saving anything."""
+        """Return whether to silently ignore an fsync call. The result is True with probability `fsync_lies`."""
         return self.fsync_lies > 0 and self._rng.random() < self.fsync_lies
 
     def begin(self, call: DiskCall, name: str = "", size: int = 0) -> None:
@@ -210,7 +212,7 @@ class Disk:
             raise OSError(errno.EIO, f"{os.strerror(errno.EIO)} (simulated {call} failure)", name)
 
     def room(self, growth: int) -> int:
-        """Return how many more bytes fit on the disk, up to `growth`."""
+        """Return the free space on the disk in bytes, capped at `growth`."""
         capacity = self.conditions.capacity_bytes
         if capacity is None or growth <= 0:
             return growth
@@ -261,7 +263,9 @@ class _Mounted(Disk):
         if not self.has_power():
             super().check_power(name)
             raise OSError(
-                errno.EIO, "the host of this disk has crashed or stopped since the disk was obtained", name
+                errno.EIO,
+                "this disk object is stale because its host has crashed or stopped; access host.disk again",
+                name,
             )
 
 
@@ -337,7 +341,7 @@ class SimFile:
         inode.change(Truncate(self._position if size is None else _checked(size, "size")))
 
     def fsync(self) -> None:
-        """Make the file's contents durable. To make its name durable, call `Disk.fsync_dir`."""
+        """Flush the file's contents to the disk. Call `Disk.fsync_dir` to also flush its directory entry."""
         inode = self._usable()
         try:
             self._disk.begin("fsync", self.name)
@@ -365,7 +369,9 @@ class SimFile:
         self._disk.check_power(self.name)
         if self._life != self._disk.life:
             raise OSError(
-                errno.EIO, "the disk lost power since this file was opened; open it again", self.name
+                errno.EIO,
+                "the simulated disk lost power after this file was opened; reopen the file",
+                self.name,
             )
         return self._inode
 
@@ -376,5 +382,5 @@ def _missing(name: str) -> FileNotFoundError:
 
 def _checked(number: int, what: str) -> int:
     if number < 0:
-        raise ValueError(f"{what}={number} is negative")
+        raise ValueError(f"{what} must not be negative, got {number}")
     return number

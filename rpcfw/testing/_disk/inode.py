@@ -9,9 +9,9 @@ import random
 from typing import NamedTuple, TypeAlias
 
 SECTOR_BYTES = 512
-"""The unit in which a drive writes. Half of all torn writes end at such a boundary, the others anywhere."""
+"""The disk's sector size. Half of all partial writes end at a sector boundary, and the rest at a random offset."""
 WRITEBACK_CHANGES = 4_096
-"""Above this many unsynced changes, the oldest ones become durable, as with a kernel's writeback."""
+"""The number of unsynced changes above which the oldest are flushed automatically, like kernel writeback."""
 
 
 class Write(NamedTuple):
@@ -73,10 +73,10 @@ class Inode:
         del self.unsynced[:changes]
 
     def give_up(self, rng: random.Random) -> None:
-        """Handle a failed sync: only some changes become durable, and the rest stay visible but are never written.
+        """Simulate a failed fsync by flushing only some of the file's pending changes to the disk.
 
-        Linux behaves this way, and later syncs do not report it (Rebello et al., "Can Applications Recover from fsync
-        Failures?", USENIX ATC 2020).
+        The other changes remain readable but are never flushed, and later syncs report no error. This matches Linux
+        (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
         """
         self.write_back(rng.randint(0, len(self.unsynced)))
         self.unsynced.clear()
@@ -104,7 +104,7 @@ class Inode:
         return losses
 
     def rot(self, rng: random.Random, chance: float) -> list[str]:
-        """Simulate bit rot: flip a bit in each stored sector with the given probability, and describe each flip."""
+        """Flip one bit in each stored sector with the given probability, and return descriptions of the corruption."""
         content = self.durable
         flipped: list[str] = []
         if chance > 0:

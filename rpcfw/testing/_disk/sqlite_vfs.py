@@ -19,7 +19,7 @@ try:
     import apsw
 except ImportError:
     raise ImportError(
-        "SQLite on a simulated disk needs the package apsw: pip install 'rpcfw[sqlite]'"
+        "SQLite on a simulated disk requires the apsw package; install it with: pip install 'rpcfw[sqlite]'"
     ) from None
 
 from rpcfw.crash_points import crash_point
@@ -28,22 +28,22 @@ from rpcfw.testing._disk.disk import Disk
 __all__ = ["DiskVFS", "apsw"]
 
 _NEW_NAMES = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | apsw.SQLITE_OPEN_WAL
-"""Files for which the first sync also syncs the directory."""
+"""The open flags of the files whose first sync must also sync the directory."""
 _LOCKS_OF = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
-"""The real VFS that provides locks. This one keeps the shared memory of a write-ahead log off the disk."""
+"""The real VFS that provides file locks. "unix-excl" keeps the write-ahead log's index in memory."""
 _UNIX_EPOCH_MS = 210_866_760_000_000
 """The Unix epoch in milliseconds since the start of the Julian period, as SQLite expects."""
 _numbers = itertools.count(1)
 _crashed_connections: list[apsw.Connection] = []
-"""Connections of crashed hosts, which are closed when the next one is opened."""
+"""SQLite connections of crashed hosts, which are released when the next `DiskVFS` is created."""
 atexit.register(_crashed_connections.clear)
 
 
 class DiskVFS(apsw.VFS):
     """An SQLite virtual file system (VFS) on a simulated disk, for use with apsw. Create a new one after each crash.
 
-    Each change to a file is preceded by one of these crash points: `sqlite write NAME`, `sqlite truncate NAME`,
-    `sqlite sync NAME` or `sqlite delete NAME`.
+    Before each change to a file, the VFS calls `crash_point` with one of these names: `sqlite write NAME`, `sqlite
+    truncate NAME`, `sqlite sync NAME` or `sqlite delete NAME`.
 
     Attributes:
         name: the name to pass to `apsw.Connection`. It stays registered while this object or a connection to it exists.
@@ -102,20 +102,20 @@ class DiskVFS(apsw.VFS):
         return name
 
     def xSleep(self, microseconds: int) -> int:
-        """Return immediately, since no other code could release a lock during the sleep."""
+        """Return without sleeping. A simulation is single-threaded, so waiting for a database lock cannot succeed."""
         return microseconds
 
     def xCurrentTimeInt64(self) -> int:
-        """Return the real date and time, which is not simulated."""
+        """Return the system time in milliseconds since the Julian epoch. This clock is not simulated."""
         return _UNIX_EPOCH_MS + int(time.time() * 1_000)
 
     def xGetLastError(self) -> tuple[int, str | None]:
-        """Return no error details, since the raised exception already has them."""
+        """Return `(0, None)`. This VFS reports error details through exceptions instead."""
         return 0, None
 
 
 class _File:
-    """An open file, with the methods that apsw calls.
+    """An open file on a simulated disk that implements apsw's VFS file interface.
 
     SQLite also writes when a connection is closed, which the garbage collector may do long after a crash. Such writes
     are silently ignored; only new transactions are rejected.
@@ -185,10 +185,10 @@ class _File:
         return False
 
     def xLock(self, level: int) -> None:
-        """Do nothing, since no other connection uses this file."""
+        """Do nothing. Only the main database file requires locking."""
 
     def xUnlock(self, level: int) -> None:
-        """Do nothing, since no other connection uses this file."""
+        """Do nothing. Only the main database file requires locking."""
 
     def xCheckReservedLock(self) -> bool:
         return False
@@ -208,7 +208,7 @@ class _Database(_File, apsw.VFSFile):
         sharing.files.add(self)
         self._sharing = sharing
         apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
-        apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)  # so that only this process has its locks
+        apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)  # "unix-excl" now takes its process-wide lock
         apsw.VFSFile.xUnlock(self, apsw.SQLITE_LOCK_NONE)
 
     def xClose(self) -> None:
@@ -221,7 +221,7 @@ class _Database(_File, apsw.VFSFile):
             raise _sqlite_error(apsw.SQLITE_IOERR_LOCK, error) from error
         for file in self._sharing.files:
             if not file._vfs.has_power():
-                apsw.VFSFile.xUnlock(file, apsw.SQLITE_LOCK_NONE)  # its process did not close it
+                apsw.VFSFile.xUnlock(file, apsw.SQLITE_LOCK_NONE)  # release the locks of a crashed host
         apsw.VFSFile.xLock(self, level)
 
     def xUnlock(self, level: int) -> None:
@@ -244,14 +244,15 @@ class _Sharing:
         weakref.finalize(self, os.unlink, self.path)
 
     def power_lost(self) -> None:
-        """Keep the connections alive after a power loss.
+        """Defer closing the database's SQLite connections when the simulated host crashes.
 
-        They cannot be closed while the crashed host's objects are being discarded.
+        The connections cannot be closed while the host's objects are being destroyed, so they are stored in
+        `_crashed_connections` and released later.
         """
         _crashed_connections.extend(self._connections())
 
     def close(self) -> None:
-        """Close all connections, which would otherwise keep the whole simulation in memory through their files."""
+        """Close all SQLite connections to the database, so that the simulation can be garbage collected."""
         for connection in self._connections():
             with contextlib.suppress(apsw.Error):  # SQLite notices that the disk has no power
                 connection.close(True)
@@ -262,7 +263,9 @@ class _Sharing:
 
 
 def _no_power(name: str) -> OSError:
-    return OSError(errno.EIO, "the disk lost power since this database was opened; open it again", name)
+    return OSError(
+        errno.EIO, "the simulated disk lost power after this database was opened; reopen the database", name
+    )
 
 
 def _sqlite_error(code: int, error: OSError) -> Exception:

@@ -34,7 +34,7 @@ class SimStorage(SteppedStorage):
         self._waiting: deque[tuple[Steps[Any], asyncio.Future[Any]]] = deque()
 
     async def _run_steps(self, steps: Steps[T]) -> T:
-        """Run queued storage operations one at a time, as a worker thread would.
+        """Queue a storage operation and return its result. Operations run one at a time, in order.
 
         Each operation runs to completion, even if its caller is cancelled.
         """
@@ -45,7 +45,7 @@ class SimStorage(SteppedStorage):
         return await done
 
     def _run_next_step(self) -> None:
-        """Perform the next disk access of the oldest queued storage operation, and schedule the one after it."""
+        """Run the next step of the oldest queued storage operation, and schedule the following step."""
         while self._waiting:
             steps, done = self._waiting[0]
             try:

@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from rpcfw.testing._loop.trace import Trace
 
 LATER_S = Latency(1.0, sigma=2.0)
-"""Half of the duplicates arrive within a second, and one in fifty after more than a minute."""
+"""The default delay before a duplicate call is sent. The median is 1 second, and 2% of delays exceed a minute."""
 _PATIENCE_S = 60.0
-"""How long a duplicate waits for a server that is down."""
+"""The time in seconds for which a duplicate call is retried if the server is down."""
 _PAUSE_S = 0.5
 
 
@@ -53,7 +53,7 @@ class Duplicates:
         """Wrap the function that sends a client's requests, so that some requests are sent twice."""
         if self._is_sender or not isinstance(handler, RetryableHandler):
             return handler
-        return _RepeatedAttempts(handler, client, self)
+        return _DuplicatingHandler(handler, client, self)
 
     def draws(self, call: Call) -> bool:
         """Decide at random whether to duplicate this call."""
@@ -91,8 +91,8 @@ class Duplicates:
                 return
 
 
-class _RepeatedAttempts(RetryableHandler):
-    """Sends a client's requests, and sends a random share of them twice to simulate duplicate delivery."""
+class _DuplicatingHandler(RetryableHandler):
+    """A request handler that sends a random fraction of requests twice, to simulate duplicate delivery."""
 
     def __init__(self, handler: RetryableHandler, client: Client, duplicates: Duplicates) -> None:
         self._attempt = handler.attempt
@@ -137,7 +137,7 @@ class _RepeatedAttempts(RetryableHandler):
 
 
 class _SentCall:
-    """Observes an outgoing call to find out which server it goes to, so that a duplicate can be sent there.
+    """A traffic observer that sends a duplicate of an outgoing call to the same server as the original.
 
     It forwards all events to the call's original traffic observer.
     """

@@ -25,17 +25,17 @@ __all__ = [
 ]
 
 HEAL = "heal"
-"""The kind of event in the trace for the end of any fault."""
+"""The kind of trace event that is recorded when a fault ends."""
 
 
 class FaultTarget(Protocol):
-    """A cluster that faults can be injected into. `crash` and `restart` are async; the other methods act immediately.
+    """A cluster that faults can be injected into. Only `crash` and `restart` are async.
 
-    Faults on one host may overlap. The nemesis calls these methods so that each fault lasts for its full duration.
+    Faults on one host may overlap. `Nemesis` calls these methods so that each fault lasts for its full duration.
     """
 
     async def crash(self, host: str) -> None:
-        """Cut a host's power. This also ends a pause."""
+        """Simulate a power failure on a host. If the host was paused, it is no longer paused after a restart."""
         ...
 
     async def restart(self, host: str) -> None:
@@ -62,15 +62,15 @@ class FaultTarget(Protocol):
         ...
 
     def slow(self, host: str, factor: float) -> None:
-        """Slow down a host's network by a factor, where 1 is normal. Also called while the host is down."""
+        """Multiply a host's network latency by `factor`. This method may be called while the host is down."""
         ...
 
     def drift(self, host: str, rate: float) -> None:
-        """Set a host's clock rate, where 1 is accurate. Also called while the host is down."""
+        """Run a host's clock at `rate` times normal speed. This method may be called while the host is down."""
         ...
 
     def lossy(self, probability: float) -> None:
-        """Drop each message on the network with this probability, on top of the normal loss. Pass 0 to stop."""
+        """Add random packet loss with the given probability to the whole network. Pass 0 to disable it."""
         ...
 
     def record(self, kind: str, host: str, text: str) -> None:
@@ -85,14 +85,14 @@ class FaultTargetWithPoints(FaultTarget, Protocol):
     """A cluster whose hosts can be made to crash when their code calls `crash_point` with a given name."""
 
     def crash_at(self, host: str, point: str) -> None:
-        """Crash a host when its code next reaches the given crash point.
+        """Crash a host the next time its code calls `crash_point(point)`.
 
-        The nemesis may also call `crash` for the host, before or after the point is reached.
+        `Nemesis` may also call `crash` for the host, before or after the point is reached.
         """
         ...
 
     async def pass_points(self, host: str) -> bool:
-        """Cancel a host's pending `crash_at` requests. If one already crashed it, restart it and return True."""
+        """Cancel a host's pending `crash_at` requests. If the host has already crashed, restart it and return True."""
         ...
 
 
@@ -100,21 +100,22 @@ class FaultTargetWithDuplicates(FaultTarget, Protocol):
     """A cluster that can deliver calls twice, to simulate duplicate requests."""
 
     def duplicate_calls(self, probability: float) -> None:
-        """Deliver calls twice with this probability. Pass 0 to stop."""
+        """Deliver calls twice with the given probability. Pass 0 to disable duplication."""
         ...
 
 
 class Nemesis:
-    """Injects the faults of a `Schedule` into a cluster. `Simulation.inject` runs one for you.
+    """Injects the faults of a `Schedule` into a cluster. Normally used through `Simulation.inject`.
 
-    It can run several schedules concurrently if they have no hosts in common.
+    An instance can run several schedules concurrently if they have no hosts in common.
     """
 
     async def run(self, cluster: FaultTarget, schedule: Schedule) -> None:
-        """Inject each fault at its scheduled time, relative to now, and return after the last one is undone.
+        """Inject each fault at its scheduled time, relative to now, and return when all faults have ended.
 
-        If this is cancelled or the cluster raises an error, any crash or restart in progress completes and all faults
-        are undone. Run it outside any host, so that it uses global time.
+        If the task is cancelled or the cluster raises an error, any crash or restart in progress completes, and then
+        all active faults are reverted. Call this method outside any simulated host, so that clock drift does not affect
+        the timing.
         """
         loop = asyncio.get_running_loop()
         start_s = loop.time()
@@ -139,7 +140,8 @@ def _edges(schedule: Schedule) -> list[tuple[float, bool, Fault]]:
 class _Injection:
     """Tracks which faults of a running schedule are active, and applies them to the cluster.
 
-    A host stays down or paused while any fault requires it. If two faults set a value, the later one applies.
+    A host stays down or paused while any fault requires it. If overlapping faults change the same setting, the most
+    recent fault takes precedence.
     """
 
     def __init__(self, cluster: FaultTarget) -> None:
@@ -175,7 +177,7 @@ class _Injection:
             await self._settle(fault)
 
     async def end_all(self) -> None:
-        """Undo all faults in reverse order, including any that previously failed to end."""
+        """Revert all active faults in reverse order, and restart any hosts that are still down."""
         for fault in reversed(self._active.copy()):
             await self.end(fault)
         for host in sorted(self._down | self._waiting):

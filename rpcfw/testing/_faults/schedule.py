@@ -21,7 +21,7 @@ KINDS: tuple[Kind, ...] = ("crash", "partition", "one_way", "pause", "slow", "dr
 """The fault kinds that `random_schedule` uses by default."""
 _ALL_KINDS: tuple[Kind, ...] = (*KINDS, "duplicate")
 _EVERYWHERE = ("lossy", "duplicate")
-"""The kinds without a host."""
+"""The fault kinds that affect the whole network instead of specific hosts."""
 
 _BETWEEN: dict[str, str] = {"partition": " | ", "one_way": " -> "}
 """The fault kinds that take two groups of hosts, mapped to the separator between the groups in a schedule line."""
@@ -38,19 +38,19 @@ _DRAWN: dict[str, tuple[float, ...]] = {
     "lossy": (0.01, 0.05, 0.2, 0.5),
     "duplicate": (0.01, 0.1, 0.5),
 }
-"""The values of random faults, from common to extreme ones."""
+"""The values that `random_schedule` chooses from for each fault kind."""
 _HOST = re.compile(r"[^\s,|>]+")
 _LINE = re.compile(
     r"(?P<at>\S+) s\s+(?P<kind>\w+)\s+(?P<targets>.+?)\s+for (?P<lasts>\S+) s"
     r"(?:\s+at (?P<point>\S.*)|\s+(?P<word>\w+) (?P<value>\S+))?"
 )
 _STEP_S = 0.001
-"""Random times are whole milliseconds, so that they are readable."""
+"""The minimum duration of a random fault. Random times are rounded to milliseconds for readability."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Fault:
-    """A fault with a start time and a duration. `str(fault)` returns its line in a schedule.
+    """A fault with a start time and a duration. `str(fault)` formats it as one line of a `Schedule`.
 
     The kinds of faults are:
 
@@ -70,8 +70,8 @@ class Fault:
             "lossy" and "duplicate".
         lasts_s: the duration in seconds.
         value: the factor, rate or probability. Must be 0 for kinds that have none.
-        point: for a "crash", the `crash_point` at which the host loses power, if its code reaches that point during the
-            fault. If empty, the host crashes immediately.
+        point: the name of a `crash_point`, for a "crash" only. The host crashes if its code reaches that point
+            during the fault. If empty, the host crashes immediately.
     """
 
     at_s: float
@@ -87,24 +87,24 @@ class Fault:
             raise ValueError(f"unknown fault kind {self.kind!r}; expected one of {', '.join(_ALL_KINDS)}")
         if not 0.0 <= self.at_s < math.inf:
             raise ValueError(
-                f"at_s={self.at_s!r} of a {self.kind} fault must be a finite number of seconds, 0 or more"
+                f"at_s of a {self.kind} fault must be a finite, non-negative number, got {self.at_s!r}"
             )
         if not self.at_s < self.ends_s < math.inf:
             raise ValueError(
-                f"lasts_s={self.lasts_s!r} of a {self.kind} fault must be a finite number of seconds above 0"
+                f"lasts_s of a {self.kind} fault must be a finite, positive number, got {self.lasts_s!r}"
             )
         word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
         if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
             allowed = (
-                f"the {word} must be a finite number above 0, from {low:g} to {high:g}"
+                f"the {word} must be a finite, positive number between {low:g} and {high:g}"
                 if word != "value"
                 else "this kind of fault takes no value"
             )
             raise ValueError(f"value={self.value!r} is invalid for a {self.kind} fault: {allowed}")
         if self.point and (self.kind != "crash" or self.point != " ".join(self.point.split())):
             raise ValueError(
-                f"point={self.point!r} is invalid for a {self.kind} fault: only a crash takes a point, "
-                "and the point's name must consist of words separated by single spaces"
+                f"point={self.point!r} is invalid for a {self.kind} fault: only crash faults accept a point, "
+                "and its name must consist of words separated by single spaces"
             )
         _check_targets(self.kind, self.targets)
 
@@ -130,7 +130,7 @@ class Fault:
 
     @property
     def victims(self) -> frozenset[str]:
-        """The hosts that count as unavailable or degraded by this fault. For a partition, the smaller group."""
+        """The hosts that this fault makes unavailable or degrades. For a partition, this is the smaller group."""
         if self.kind in _BETWEEN:
             one, other = self.groups
             return frozenset(one if len(one) <= len(other) else other)
@@ -245,13 +245,13 @@ def random_schedule(
     ]
     if not hosts or not drawn:
         raise ValueError(
-            f"none of the faults {sorted(kinds)} can affect hosts={list(hosts)}; add more kinds or hosts"
+            f"cannot generate faults of kinds {sorted(kinds)} for hosts={list(hosts)}; add more kinds or hosts"
         )
     if not 0.0 < mean_gap_s < math.inf or not 0.0 < span_s < math.inf:
-        raise ValueError(f"span_s={span_s!r} and mean_gap_s={mean_gap_s!r} must both be finite and above 0")
+        raise ValueError(f"span_s={span_s!r} and mean_gap_s={mean_gap_s!r} must both be finite and positive")
     limit = len(hosts) if at_most is None else at_most
     if limit < 1:
-        raise ValueError(f"at_most={at_most!r} must be at least 1")
+        raise ValueError(f"at_most must be at least 1, got {at_most!r}")
     faults: list[Fault] = []
     at_s = rng.expovariate(1.0 / mean_gap_s)
     while at_s < span_s:
@@ -275,7 +275,7 @@ def random_schedule(
 def _draw_targets(rng: random.Random, kind: Kind, hosts: Sequence[str], limit: int) -> Targets:
     """Choose the hosts for a random fault.
 
-    Most faults affect a single host. A partition gets two groups, which may leave out some hosts.
+    Most faults affect a single host. A partition has two groups, which do not always include every host.
     """
     if kind in _EVERYWHERE:
         return ()
@@ -299,7 +299,7 @@ def _check_targets(kind: Kind, targets: Targets) -> None:
         return
     groups: tuple[object, ...] = targets if kind in _BETWEEN else (targets,)
     if kind in _BETWEEN and len(groups) != 2:
-        raise ValueError(f"targets={targets!r} of a {kind} fault must be two tuples of host names")
+        raise ValueError(f"a {kind} fault requires two tuples of host names, got targets={targets!r}")
     names: list[str] = []
     for group in groups:
         if not isinstance(group, tuple) or not group:
@@ -313,7 +313,7 @@ def _check_targets(kind: Kind, targets: Targets) -> None:
                 )
             names.append(name)
     if len(names) != len(set(names)):
-        raise ValueError(f"targets={targets!r} of a {kind} fault must not list a host more than once")
+        raise ValueError(f"a {kind} fault must not list a host more than once, got targets={targets!r}")
 
 
 def _read(line: str) -> Fault:
@@ -335,7 +335,7 @@ def _read(line: str) -> Fault:
         raise ValueError(
             f"the line for a {kind} fault must end with its {word}, as in '{word} 2'"
             if word
-            else f"a {kind} has no value; remove the text after the duration"
+            else f"a {kind} fault takes no value; remove the text after the duration"
         )
     return Fault(
         float(match["at"]),

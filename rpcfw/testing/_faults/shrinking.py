@@ -15,15 +15,16 @@ from rpcfw.testing._faults.schedule import Fault, Schedule, Targets
 Faults = tuple[Fault, ...]
 
 _DURATIONS_S = tuple(round(digit * 10.0**power, 3) for power in range(-3, 5) for digit in (1, 2, 5))
-"""The durations that are tried: round numbers from a millisecond to some hours."""
+"""The fault durations to try, in seconds: round numbers from 1 millisecond to about 14 hours."""
 _DIGITS = (-1, 0, 1, 2)
 """The precisions to try when rounding times, from tens of seconds to hundredths."""
 
 
 def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: int = 200) -> Schedule:
-    """Return a simpler schedule that still fails, with fewer faults, fewer hosts, shorter faults and rounder times.
+    """Return a simpler fault schedule that still reproduces a failure.
 
-    The result is deterministic, and no fault ends later than in the original.
+    Faults and hosts are removed, durations are shortened, and times are rounded. The result is deterministic, and no
+    fault ends later than in the original.
 
     Args:
         schedule: a schedule that causes the failure.
@@ -36,10 +37,10 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
             determined by the seed and the schedule alone.
     """
     if attempts < 1:
-        raise ValueError(f"attempts={attempts} must be at least 1")
+        raise ValueError(f"attempts must be at least 1, got {attempts}")
     oracle = _Oracle(fails, attempts)
     if not oracle.ask(schedule.faults):
-        raise ValueError(f"this schedule does not fail, so there is nothing to shrink:\n{schedule}")
+        raise ValueError(f"cannot shrink the schedule because it does not reproduce the failure:\n{schedule}")
     if oracle.ask(()):
         return Schedule()
     faults = _fewest(schedule.faults, oracle)
@@ -119,7 +120,7 @@ def _without(fault: Fault, host: str) -> Iterator[Targets]:
 
 
 def _shorter(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Find the shortest round duration of a fault that still reproduces the failure.
+    """Shorten one fault to the smallest duration in `_DURATIONS_S` that still reproduces the failure.
 
     The search assumes that all longer durations also reproduce it.
     """
@@ -146,7 +147,7 @@ def _rounder_together(faults: Faults, oracle: _Oracle) -> Faults:
 
 
 def _rounder(faults: Faults, index: int, oracle: _Oracle) -> Faults:
-    """Round down one fault's start time and duration, as far as the failure still reproduces."""
+    """Round one fault's start time and duration down to the fewest digits that still reproduce the failure."""
     for digits in _DIGITS:
         fault = dataclasses.replace(faults[index], at_s=_floor(faults[index].at_s, digits))
         if oracle.ask(_replaced(faults, index, fault)):

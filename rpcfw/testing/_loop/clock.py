@@ -11,7 +11,7 @@ from typing import Protocol
 from rpcfw.crash_points import HOST
 
 START_S = 1_000.0
-"""The global time at the start. It is nonzero to expose code that assumes the clock starts at 0."""
+"""The simulation clock's initial value. It is nonzero to expose code that assumes the clock starts at 0."""
 OUTSIDE = "outside"
 """The network name for code that runs outside any host."""
 
@@ -72,7 +72,7 @@ def settle(context: contextvars.Context) -> None:
 
 
 def true_time_of(host: SimHost, local_s: float) -> float:
-    """Convert a host's local time to a global time, rounding up.
+    """Convert a time on a host's clock to the time on the simulation's clock, rounding up.
 
     Rounding up prevents a timer from firing slightly early and being rescheduled for the same time forever.
     """

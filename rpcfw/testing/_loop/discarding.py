@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 Step = Callable[[], object]
-"""A function implemented in C. Python functions cannot be called at the recursion limit."""
+"""A cleanup step. It must be implemented in C, because Python functions cannot be called at the recursion limit."""
 
 
 def discard(running: Sequence[Step], kept: list[Any]) -> None:
     """Destroy a list of coroutines and other objects without running their `finally` blocks or finalizers.
 
-    Unrelated garbage is also discarded without finalizers, so collect it first.
+    Call `gc.collect()` first. Otherwise, the finalizers of unrelated unreachable objects are skipped too.
     """
     trace, profile, hook = sys.gettrace(), sys.getprofile(), sys.unraisablehook
     sys.settrace(None)  # a debugger's trace functions could not run either, and Python would remove them
@@ -35,7 +35,7 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
 
 
 def _at_the_limit(steps: Sequence[Step]) -> None:
-    """Run callables at the recursion limit, so that any Python cleanup code they trigger cannot start."""
+    """Call each function at the maximum recursion depth, which prevents Python-level finalizers from running."""
     try:
         max((0,), key=_nothing)
     except RecursionError:

@@ -1,4 +1,4 @@
-"""Rejects calls that would escape a simulation: real sleeps, sockets, processes and threads.
+"""Prevents simulated code from using real sleeps, sockets, processes and threads.
 
 While a simulated loop runs, these standard library functions raise `RealIOError` in the loop's thread and work normally
 in other threads. File access is not guarded, and the loop's own methods are handled in `refusals`. Modelled on
@@ -33,9 +33,9 @@ _LOCKS = "a simulation has no other threads to wait for; use asyncio's Event, Qu
 
 _UNGUARDED: ContextVar[bool] = ContextVar("rpcfw_sim_unguarded", default=False)
 _OBSERVERS = ("pydevd", "_pydev", "debugpy", "logging")
-"""Modules that may make such calls: debuggers and logging, which are not part of the simulation."""
+"""The modules that may block or perform real I/O during a simulation: debuggers and `logging`."""
 _NEAR_FRAMES = 8
-"""The number of stack frames to search for one of those modules."""
+"""The number of stack frames to search for a module in `_OBSERVERS`."""
 
 
 class _Call(NamedTuple):
@@ -99,7 +99,7 @@ class _Guard:
         self._before: list[tuple[Any, str, Any]] = []
 
     def watches(self) -> bool:
-        """Whether this thread runs a simulated loop."""
+        """Return whether the current thread is running a simulated event loop."""
         return threading.get_ident() in self._threads
 
     def enter(self) -> None:

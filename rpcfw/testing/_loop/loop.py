@@ -30,7 +30,7 @@ Ts = TypeVarTuple("Ts")
 
 _EAGER = getattr(asyncio, "eager_task_factory", None)  # from Python 3.12 on
 _GRACE_S = 3_600.0
-"""How long tasks may take to end after they were cancelled."""
+"""The virtual time in seconds that cancelled tasks are given to finish when the loop shuts down."""
 
 
 @refusing
@@ -99,13 +99,16 @@ class SimLoop(SimSockets, VirtualLoop):
         context: contextvars.Context | None = None,
         late: bool = False,
     ) -> asyncio.Task[T]:
-        """Create a task for a server's handler. It starts eagerly on Python 3.12 and later, unless `late` is set."""
+        """Create a task for a request handler. On Python 3.12+, the task starts eagerly unless `late` is true."""
         if late or sys.version_info < (3, 12):
             return SimHandlerTask(coro, loop=self, name=name, context=context)
         return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
 
     def own_context(self) -> contextvars.Context:
-        """Return an empty context that belongs to the current host, for objects that outlive the calling code."""
+        """Return a new `contextvars.Context` in which only the current simulated host is set.
+
+        Use it for objects that outlive the calling code.
+        """
         context = contextvars.Context()
         settle(context)
         return context
@@ -120,7 +123,8 @@ class SimLoop(SimSockets, VirtualLoop):
     ) -> asyncio.Future[T]:
         """Call a function in the next loop iteration, in a copy of the current context, without using a thread.
 
-        As in a thread, the function sees no running loop. A function that waits for the loop blocks forever.
+        As in a worker thread, `asyncio.get_running_loop()` fails inside the function. The function must not wait for
+        the event loop, because that would deadlock.
         """
         self._check_closed()
         if executor is None and self._executor_shutdown_called:
@@ -139,7 +143,7 @@ class SimLoop(SimSockets, VirtualLoop):
             result = func(*args)
         except (SystemExit, KeyboardInterrupt):
             raise
-        except StopIteration as error:  # a future does not accept it
+        except StopIteration as error:  # futures do not accept StopIteration
             wrapped = RuntimeError(f"a function in an executor raised {error!r}")
             wrapped.__cause__ = error
             future.set_exception(wrapped)
@@ -160,7 +164,7 @@ class SimLoop(SimSockets, VirtualLoop):
         self.create_task(agen.aclose())
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Report an error, unless it belongs to a host that has crashed."""
+        """Call the exception handler, unless the error comes from a simulated host that has crashed."""
         task = context.get("task") or context.get("future")
         host = task.host if isinstance(task, SimTask) else current_host()
         if host is None or not host.dead:
@@ -204,7 +208,7 @@ def run(
     `seed`, `permute` and `limit_s` are passed to `SimLoop`.
 
     Raises:
-        DeadlockError: if the function waits for something that never happens.
+        DeadlockError: if all tasks are blocked forever or the time limit is exceeded.
     """
     with steady_garbage():
         loop = SimLoop(seed, permute=permute, limit_s=limit_s)

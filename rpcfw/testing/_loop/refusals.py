@@ -15,7 +15,7 @@ T = TypeVar("T")
 _STREAMS = "use create_connection or create_server, which reach the simulated network"
 _PROCESSES = "run the other program's logic on a simulated host, or call a function through run_in_executor"
 _SIGNALS = "stop, pause or crash the simulated host from the scenario"
-_TLS = "test TLS itself on a real loop; in the simulation use tcp://"
+_TLS = "use tcp:// in a simulation, and test TLS on a real event loop"
 
 REFUSED: dict[str, str] = {
     "add_reader": _STREAMS,

@@ -18,7 +18,7 @@ from rpcfw.testing._loop.virtual import VirtualLoop
 
 T = TypeVar("T")
 _FEW_GENERATORS = 100
-"""The number of dead generators to tolerate before the table is swept."""
+"""The number of garbage-collected generators that may accumulate before their entries are removed."""
 
 
 class SimFuture(asyncio.Future[T]):
@@ -83,7 +83,7 @@ class GeneratorsInOrder:
         if len(self._kept) > 2 * self._swept + _FEW_GENERATORS:
             self._kept = {number: entry for number, entry in self._kept.items() if entry[0]() is not None}
             self._swept = len(self._kept)
-        self.discard(generator)  # an earlier one with the same id is dead
+        self.discard(generator)  # remove any stale entry with the same id
         host = current_host()
         self._kept[id(generator)] = weakref.ref(generator), None if host is None else weakref.ref(host)
 
@@ -112,7 +112,7 @@ class GeneratorsInOrder:
 
 
 def _may_run(host: weakref.ref[SimHost] | None) -> bool:
-    """Return whether a host still exists and has not crashed. Returns True for None, which means no host."""
+    """Return True if `host` is None or refers to a simulated host that still exists and has not crashed."""
     if host is None:
         return True
     known = host()

@@ -1,6 +1,6 @@
 """A heap of timers ordered by global time, for hosts whose clocks run at different rates.
 
-Timers with equal times keep their order.
+Timers that are due at the same time fire in the order they were added.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Timers:
         """Add a timer. Raises ValueError if its time is NaN."""
         due = timer._when if timer.clock is None else _due(timer)
         if math.isnan(due):
-            raise ValueError("cannot schedule a timer because its time is nan; pass a number of seconds")
+            raise ValueError("timer delay must be a number of seconds, got nan")
         heapq.heappush(self.heap, (due, self._next(), timer))
         timer._scheduled = True  # makes asyncio notify the loop of a cancellation
 

@@ -20,11 +20,11 @@ Detail: TypeAlias = str | int | float | bool | None
 KEPT_EVENTS = 100_000
 """Default number of events in memory, about 60 MB."""
 SEND = "send"
-"""`host` has sent a message; `message` is its id and `peer` the receiver."""
+"""The event kind for a sent message. `host` is the sender, `peer` the receiver and `message` the message ID."""
 RECEIVE = "receive"
-"""A message has reached `host`; `peer` is the sender."""
+"""The event kind for a received message. `host` is the receiver and `peer` the sender."""
 LOST = "lost"
-"""A message was lost; `host` is the sender and `peer` the receiver."""
+"""The event kind for a lost message. `host` is the sender and `peer` the receiver."""
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
@@ -67,14 +67,14 @@ class Trace:
     """Records the events of a simulation. Not thread-safe.
 
     Two runs that record the same events at the same times and in the same order have the same digest, regardless of the
-    process or PYTHONHASHSEED. Memory addresses in texts (`<Task at 0x7f...>`) are removed, because they differ between
-    runs. If a text lists a set, sort it first.
+    process or PYTHONHASHSEED. Memory addresses such as `<Task at 0x7f...>` are removed from event descriptions, because
+    they differ between runs. Sort any set before you include it in a description.
     """
 
     def __init__(self, now: Callable[[], float], *, keep: int = KEPT_EVENTS) -> None:
         """Create a trace that gets the global time from `now()` and keeps the latest `keep` events in memory."""
         if keep < 0:
-            raise ValueError(f"keep={keep} is negative; use 0 to keep only the digest")
+            raise ValueError(f"keep must not be negative, got {keep}; use 0 to keep only the digest")
         self._now = now
         self._kept: collections.deque[_Fields | _Message] = collections.deque(maxlen=keep)
         self._hash = hashlib.sha256()
@@ -84,7 +84,7 @@ class Trace:
         """Total number of events."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
-        """Record an event. Raises `TypeError` if a detail has a type whose text could differ between identical runs."""
+        """Record an event. Raises `TypeError` if a value in `details` is not a str, int, float, bool or None."""
         if " at 0x" in text:
             text = _ADDRESS.sub(" at 0x", text)
         for name, value in details.items():
@@ -95,8 +95,8 @@ class Trace:
                     details[name] = _ADDRESS.sub(" at 0x", value)
             elif value is not None and not isinstance(value, (int, float)):
                 raise TypeError(
-                    f"detail {name}={value!r} of {kind!r} is a {type(value).__name__}; record a str, int, float, bool "
-                    "or None, because other types may differ between runs"
+                    f"field {name!r} of a {kind!r} event must be a str, int, float, bool or None, "
+                    f"got {type(value).__name__}: {value!r}"
                 )
         event = (self.recorded, self._now(), kind, host, text, details or _NOTHING)
         self._kept.append(event)
@@ -138,7 +138,7 @@ class Trace:
         self.record(RECEIVE, target, text, message=message, peer=source, **details)
 
     def lose(self, message: int, source: str, target: str, text: str = "", **details: Detail) -> None:
-        """Record that a message, or one transmission of it, was lost; `text` says why."""
+        """Record that a message was lost in transit. `text` is the reason."""
         self.record(LOST, source, text, message=message, peer=target, **details)
 
     def digest(self) -> str:

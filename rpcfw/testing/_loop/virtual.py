@@ -30,11 +30,11 @@ Ts = TypeVarTuple("Ts")
 _MAX_BUSY_TURNS = 1_000_000
 """The number of consecutive iterations without waiting after which the loop reports a busy wait."""
 _BUSY_TURNS, _BUSY_S = 1_000, 0.001
-"""After this many iterations without waiting, the clock advances by this much, in case code is polling the time."""
+"""The clock advances by `_BUSY_S` every `_BUSY_TURNS` busy iterations, so that code that polls it makes progress."""
 _COLLECTED_EVERY = ((1_000_000, 2), (20_000, 1), (1_000, 0))
 """The number of iterations between garbage collections of each generation; see `steady_garbage`."""
 _FROZEN_BY_PYTHON = 1_000
-"""Python 3.12 counts some hundred immortal objects as frozen. More means that the program has frozen its own."""
+"""The freeze count that indicates a call to `gc.freeze`. Python 3.12 itself reports a few hundred frozen objects."""
 
 
 class DeadlockError(RuntimeError):
@@ -49,11 +49,11 @@ Stuck = DeadlockError  # the older name
 
 @contextlib.contextmanager
 def steady_garbage() -> Iterator[None]:
-    """Collect garbage only after fixed numbers of loop iterations, so that runs are reproducible.
+    """Disable automatic garbage collection within the block, so that simulations are reproducible.
 
-    Finalizers schedule callbacks, and the timing of automatic collections depends on what the process did earlier.
-    Existing objects are frozen, which keeps the collection at each crash fast. If you run a loop several times, keep
-    this context open throughout.
+    The simulated event loop runs the collector at fixed intervals instead. Otherwise, finalizers could schedule
+    callbacks at different times in each run. Existing objects are excluded with `gc.freeze` to keep collections fast.
+    If you run a loop several times, wrap all the runs in a single block.
     """
     enabled = gc.isenabled()
     frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
@@ -73,7 +73,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     """The base class that provides virtual time and scheduling for `SimLoop`. See `SimLoop` for the arguments."""
 
     is_simulated = True
-    """Code such as the watchdog checks this, and starts no threads."""
+    """Marks the loop as simulated, so that components such as the watchdog do not start threads."""
     _ready: deque[asyncio.Handle]
     _stopping: bool
     _closed: bool
@@ -112,7 +112,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return random.Random(f"{self.seed}/{name}")
 
     def new_rng(self) -> random.Random:
-        """Return a new random generator from a reproducible sequence. rpcfw clients get their generators here."""
+        """Return a new random generator, seeded from the loop's seed and a counter. Used by rpcfw clients."""
         self._rngs += 1
         return self.rng(f"asked for {self._rngs}")
 
@@ -138,7 +138,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._now if host is None else host.local(self._now)
 
     def global_time(self) -> float:
-        """Return the global virtual time in seconds, which is unaffected by clock drift and starts at 1000."""
+        """Return the simulation's time in seconds. This clock starts at 1000 and is not affected by clock drift."""
         return self._now
 
     def call_later(
@@ -172,7 +172,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Schedule a callback at a global time. By default, the callback runs outside any host.
+        """Schedule a callback at time `when` on the simulation's clock. By default, it belongs to no simulated host.
 
         Callbacks that are scheduled for the same time run in the order they were scheduled.
         """
@@ -185,7 +185,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return timer
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        if handle._scheduled:  # type: ignore[attr-defined]  # not one that has run, or is about to
+        if handle._scheduled:  # type: ignore[attr-defined]  # False once the timer is due
             self._timers.cancelled()
 
     # ------------------------------------------------------------------------------------------------ hosts
@@ -205,7 +205,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def bury(self, host: SimHost) -> list[asyncio.Handle]:
         """Permanently stop running a crashed host's callbacks and timers. `host.dead` must already be True.
 
-        Returns the host's handles. Releasing them may run its finalizers, so the caller must discard them.
+        Returns the host's pending callbacks and timers. The caller must pass them to `discard`, which destroys them
+        without running finalizers.
         """
         self._buried = True
         return [*self._held.pop(host, ()), *self._timers.take(host)]
@@ -245,7 +246,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback like `call_soon`. Raises `RealIOError` if called from another thread."""
         if self._thread_id not in (None, threading.get_ident()):
-            raise RealIOError("another thread", "use asyncio.to_thread, which the simulated loop runs inline")
+            raise RealIOError(
+                "a call from another thread", "use asyncio.to_thread, which the simulated loop runs inline"
+            )
         return self.call_soon(callback, *args, context=context)
 
     def run_forever(self) -> None:
@@ -294,9 +297,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _jump(self) -> None:
         due = self._timers.next_due()
         if due == math.inf:
-            raise self._deadlock("deadlock: nothing is ready and there is no timer")
+            raise self._deadlock("deadlock: all tasks are blocked and no timer is scheduled")
         if due > self._ends_at:
-            raise self._deadlock(f"the limit of {self._limit_s:g} s has passed")
+            raise self._deadlock(f"the virtual time limit of {self._limit_s:g} s was exceeded")
         if due > self._now:
             self._now, self._rested_at = due, self.turns
 
@@ -307,11 +310,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._now += _BUSY_S
 
     def _deadlock(self, why: str) -> DeadlockError:
-        self._rested_at = self.turns  # the remaining tasks get turns and time to end
+        self._rested_at = self.turns  # reset the limits, so that the remaining tasks can finish
         self._ends_at = self._now + self._limit_s
         lines = [f"{why} ({self._now - START_S:g} s after the start, seed {self.seed})"]
         lines += [f"  {waiting(task)}" for task in self.tasks()]
-        lines += [f"  {host.name} is held, {len(kept)} callbacks ready" for host, kept in self._held.items()]
+        lines += [
+            f"  {host.name} is paused with {len(kept)} pending callback(s)"
+            for host, kept in self._held.items()
+        ]
         return DeadlockError("\n".join(lines))
 
     # ------------------------------------------------------------------------------------------------ shutdown
@@ -350,5 +356,5 @@ def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
 
 def _may_move(handle: asyncio.Handle) -> bool:
     if type(handle) is SimTimer:
-        return handle.clock is not None  # timers of the network keep their order, as segments must
+        return handle.clock is not None  # network timers keep their order, to keep TCP segments in order
     return isinstance(getattr(handle._callback, "__self__", None), asyncio.Task)  # type: ignore[attr-defined]

@@ -33,7 +33,7 @@ class VirtualClock:
         return self.loop.global_time() - START_S
 
     def run(self, main: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine function in virtual time and return its result. Time continues across calls.
+        """Run a coroutine function in virtual time and return its result. The clock is not reset between calls.
 
         Raises:
             DeadlockError: if the function waits forever.

@@ -40,7 +40,7 @@ class Latency:
     def __post_init__(self) -> None:
         if not (0 < self.median_s < math.inf and 0 <= self.sigma < math.inf):
             raise ValueError(
-                f"{self} is invalid: it requires median_s above 0 and sigma of 0 or more; "
+                f"median_s must be positive and sigma non-negative, and both must be finite, got {self}; "
                 "use `latency_s=0.0` for no delay"
             )
 
@@ -64,14 +64,14 @@ def check_probabilities(**values: float) -> None:
     """Raise `ValueError` if a value is not between 0 and 1."""
     for name, value in values.items():
         if not 0 <= value <= 1:
-            raise ValueError(f"{name}={value!r} must be a probability from 0.0 to 1.0")
+            raise ValueError(f"{name} must be a probability between 0.0 and 1.0, got {value!r}")
 
 
 def check_delays(**values: Delay | float) -> None:
     """Raise `ValueError` if a delay is negative or not finite."""
     for name, value in values.items():
         if isinstance(value, (int, float)) and not 0 <= value < math.inf:
-            raise ValueError(f"{name}={value!r} must be a finite number of seconds, 0 or more")
+            raise ValueError(f"{name} must be a finite, non-negative number of seconds, got {value!r}")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -108,10 +108,10 @@ class Conditions:
         check_delays(latency_s=self.latency_s, reorder_s=self.reorder_s)
         if self.bandwidth_bytes_s is not None and not self.bandwidth_bytes_s > 0:
             raise ValueError(
-                f"bandwidth_bytes_s={self.bandwidth_bytes_s!r} must be above 0, or None for no limit"
+                f"bandwidth_bytes_s must be a positive number or None, got {self.bandwidth_bytes_s!r}"
             )
         if not 1 <= self.segment_bytes <= 65_536:
-            raise ValueError(f"segment_bytes={self.segment_bytes!r} must be between 1 and 65536")
+            raise ValueError(f"segment_bytes must be between 1 and 65536, got {self.segment_bytes!r}")
 
     def draw_latency(self, rng: random.Random) -> float:
         """Return a random one-way latency in seconds."""
@@ -119,4 +119,4 @@ class Conditions:
 
 
 LOOPBACK = Conditions(latency_s=0.000_02)
-"""The conditions from a host to itself. Partitions do not affect them."""
+"""The network conditions for loopback traffic, which is not affected by partitions."""

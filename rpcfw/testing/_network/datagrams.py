@@ -41,7 +41,7 @@ class UdpStack:
         self._stacks = stacks
 
     def power_off(self) -> list[object]:
-        """Remove all UDP endpoints after the host crashes, without notifying their protocols, and return them."""
+        """Remove and return all UDP endpoints of a crashed host. Their protocols are not notified."""
         endpoints = self.ports.clear()
         for endpoint in endpoints:
             endpoint.vanish()
@@ -196,8 +196,12 @@ class SimDatagrams(asyncio.DatagramTransport):
             elif self._events:
                 self._deliver(protocol, self._events.popleft())
         except Exception as error:
-            told = {"message": "a datagram protocol failed", "exception": error, "transport": self}
-            self._loop.call_exception_handler(told)
+            details = {
+                "message": "unhandled exception in a datagram protocol callback",
+                "exception": error,
+                "transport": self,
+            }
+            self._loop.call_exception_handler(details)
         if self._events or self._closing:
             self._wake()
 

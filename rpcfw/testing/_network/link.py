@@ -119,7 +119,9 @@ class SimLink(asyncio.Transport):
         if low is None:
             low = high // 4
         if not high >= low >= 0:
-            raise ValueError(f"high={high} must be at least low={low}, and neither may be negative")
+            raise ValueError(
+                f"write buffer limits must satisfy high >= low >= 0, got high={high} and low={low}"
+            )
         self._high, self._low = high, low
         self._maybe_pause_writing()
 
@@ -129,7 +131,7 @@ class SimLink(asyncio.Transport):
             self._call_protocol(self._protocol.pause_writing)
 
     def _drain(self) -> None:
-        """Move as much of the write buffer as fits into the socket, then half-close it if that was requested."""
+        """Move buffered data to the socket. If `write_eof` was called, send EOF once the buffer is empty."""
         while self._buffer and (room := self._socket.room):
             chunk = self._buffer.popleft()
             if len(chunk) > room:
@@ -163,7 +165,7 @@ class SimLink(asyncio.Transport):
             try:
                 self._deliver()
             except Exception as error:
-                self._fail(error, "the protocol of a simulated link failed on its data")
+                self._fail(error, "the protocol failed to handle data on a simulated connection")
         elif self._socket.broken is not None:
             self._end(self._socket.broken)
         elif self._socket.at_end and not self._eof_delivered:
@@ -171,7 +173,7 @@ class SimLink(asyncio.Transport):
             try:
                 stays = isinstance(self._protocol, _READERS) and self._protocol.eof_received()
             except Exception as error:
-                self._fail(error, "eof_received() of a simulated link failed")
+                self._fail(error, "protocol.eof_received() failed on a simulated connection")
                 return
             if not stays:
                 self.close()
@@ -223,7 +225,7 @@ class SimLink(asyncio.Transport):
             try:
                 self._protocol.connection_made(self)
             except Exception as error:
-                self._report(error, "connection_made() of a simulated link failed")
+                self._report(error, "protocol.connection_made() failed on a simulated connection")
         if not self.made.done():
             self.made.set_result(None)
         self._wake()
@@ -243,7 +245,7 @@ class SimLink(asyncio.Transport):
         try:
             callback()
         except Exception as error:
-            self._report(error, f"{callback.__name__}() of a simulated link failed")
+            self._report(error, f"protocol.{callback.__name__}() failed on a simulated connection")
 
     # ------------------------------------------------------------------------------------------- closing
 
@@ -284,13 +286,13 @@ class SimLink(asyncio.Transport):
             try:
                 protocol.connection_lost(self._error)
             except Exception as error:
-                self._report(error, "connection_lost() of a simulated link failed")
+                self._report(error, "protocol.connection_lost() failed on a simulated connection")
             finally:
                 self._after(self)
 
     def _report(self, error: Exception, message: str) -> None:
-        told = {"message": message, "exception": error, "transport": self, "protocol": self._protocol}
-        self._loop.call_exception_handler(told)
+        details = {"message": message, "exception": error, "transport": self, "protocol": self._protocol}
+        self._loop.call_exception_handler(details)
 
 
 _READERS = (asyncio.Protocol, asyncio.BufferedProtocol)

@@ -119,7 +119,7 @@ class SimServer(asyncio.AbstractServer):
             await waiter
 
     def _accept(self, socket: TcpSocket) -> None:
-        """Handle a new connection. This runs in the network's context, so it must not call the host's code."""
+        """Accept a new connection, and schedule the creation of its protocol on the server's simulated host."""
         socket.changed = lambda: None
         context = self._context.copy()
         self._loop.call_soon(self._create_link, socket, context, context=context)

@@ -19,14 +19,14 @@ from rpcfw.testing._loop.trace import LOST, RECEIVE, SEND, Detail, Trace
 from rpcfw.testing._network.conditions import LOOPBACK, Conditions
 
 MAX_QUEUE_S = 1.0
-"""A datagram that would wait longer for bandwidth is lost, as in a router whose queue is full."""
+"""The maximum time in seconds that a datagram is queued for bandwidth. Datagrams that would wait longer are dropped."""
 
 
 class Recorder(Protocol):
     """Receives network events. `rpcfw.testing._loop.trace.Trace` implements this."""
 
     def record(self, kind: str, host: str, text: str = "", **details: Detail) -> None:
-        """Record an event at a host, or in the whole network when `host` is empty."""
+        """Record an event on a host. An empty `host` indicates a network-wide event."""
 
 
 class NoTrace:
@@ -85,7 +85,7 @@ class Trip:
 
 
 Arrive = Callable[[NetHost], None]
-"""Called in a separate context each time a parcel reaches its host."""
+"""A callback that runs in a new context each time a packet reaches its destination."""
 
 
 class Medium:
@@ -97,7 +97,7 @@ class Medium:
         self._carried = trace.carried if isinstance(trace, Trace) else _recorded_by(trace)
         self.default = default
         self.extra_loss = 0.0
-        """The probability that a parcel is lost, in addition to the loss between its hosts."""
+        """The network-wide probability of packet loss, applied in addition to `Conditions.loss`."""
         self.hosts: dict[str, NetHost] = {}
         self._by_address: dict[str, NetHost] = {}
         self._conditions: dict[tuple[str, str], Conditions] = {}
@@ -119,7 +119,7 @@ class Medium:
         return host
 
     def at(self, source: NetHost, address: str) -> NetHost | None:
-        """Return the host that `source` reaches at an address, or None."""
+        """Return the host with the given address, or None. Loopback addresses resolve to `source`."""
         return source if address.startswith("127.") else self._by_address.get(address)
 
     def set_way(self, source: str, target: str, conditions: Conditions) -> None:
@@ -127,7 +127,7 @@ class Medium:
         self._conditions[source, target] = conditions
 
     def way(self, source: NetHost, target: NetHost | None) -> Conditions:
-        """Return the conditions from one host to another."""
+        """Return the network conditions for traffic from one host to another."""
         if target is None:
             return self.default
         usual = LOOPBACK if source is target else self.default
@@ -179,7 +179,7 @@ class Medium:
     # --------------------------------------------------------------------------------------------- trips
 
     def carry(self, parcel: Parcel, arrive: Arrive) -> Trip:
-        """Send a packet. Nothing is sent if the source host has no power."""
+        """Send a packet, and return its departure and arrival times. Nothing is sent if the source host is down."""
         now = self.now()
         source = parcel.source
         if not source.alive:
@@ -255,7 +255,7 @@ class Medium:
 
 def _call_at_in(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.TimerHandle]:
     def call_at(when_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
-        # a new context for each, since a context that is in use cannot be entered again
+        # use a new context for each callback, since a context that is in use cannot be entered again
         return loop.call_at(when_s, callback, *args, context=Context())
 
     return call_at

@@ -68,7 +68,7 @@ class Network:
         return tuple(self._medium.hosts.values())
 
     def open_ends(self) -> int:
-        """Return the number of TCP sockets on all hosts, including closed ones that are still lingering."""
+        """Return the number of TCP sockets on all hosts, including those that are still closing."""
         return sum(len(stack.sockets) for stack in self._tcp.values())
 
     # -------------------------------------------------------------------------------------- conditions and faults
@@ -116,7 +116,7 @@ class Network:
         self._trace.record("heal", "", f"{' '.join(some)} <-> {' '.join(others)}")
 
     def cut(self, host: str) -> list[object]:
-        """Cut a host's power. Its connections, listeners and ports disappear without notifying any peer.
+        """Simulate a power failure on a host, dropping its connections, listeners and ports without notifying peers.
 
         Returns the objects that owned those connections, listeners and ports. Releasing the objects may run the host's
         finalizers.
@@ -128,23 +128,23 @@ class Network:
         return owners
 
     def restore(self, host: str) -> None:
-        """Restore a host's power. Peers of its old connections receive a reset."""
+        """Bring a crashed host back online. Peers that use a connection from before the crash receive a TCP reset."""
         self.host(host).alive = True
         self._trace.record("restore", host)
 
     def lossy(self, probability: float) -> None:
-        """Drop each message between hosts with this probability, on top of the normal loss. Pass 0 to stop."""
+        """Add random packet loss with the given probability between all hosts. Pass 0 to disable it."""
         if not 0 <= probability <= 1:
-            raise ValueError(f"probability={probability!r} must be between 0.0 and 1.0")
+            raise ValueError(f"probability must be between 0.0 and 1.0, got {probability!r}")
         self._medium.extra_loss = probability
         self._trace.record(
             "lossy" if probability else "heal", "", f"{probability:g} of the messages beyond the usual"
         )
 
     def slow(self, host: str, factor: float) -> None:
-        """Multiply the latency from and to a host by a factor, where 1 is normal."""
+        """Multiply a host's network latency by `factor`. Pass 1 to restore normal speed."""
         if not factor > 0:
-            raise ValueError(f"factor={factor!r} must be above 0; 1 is normal and 10 is ten times slower")
+            raise ValueError(f"factor must be a positive number, got {factor!r}; use 1 for normal speed")
         self.host(host).slowness = factor
         self._trace.record("heal" if factor == 1 else "slow", host, f"{factor:g} times the usual latency")
 
@@ -297,7 +297,7 @@ def _refuse(options: dict[str, Any], call: str) -> None:
     for name in ("ssl", "sock"):
         if options.get(name):
             raise NotImplementedError(
-                f"{call}({name}=...) is not simulated: use plain tcp:// or udp:// addresses of simulated hosts"
+                f"{call}({name}=...) is not supported in a simulation; use a tcp:// or udp:// address instead"
             )
 
 

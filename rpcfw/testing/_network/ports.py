@@ -13,14 +13,20 @@ _FIRST_FREE, _LAST_FREE = 32_768, 60_999  # the Linux ephemeral port range
 
 
 class Ports(Generic[T]):
-    """A table that maps bound addresses and ports to their owners. A port can have several owners if all share it."""
+    """A table that maps bound addresses and ports to their owners.
+
+    As with `SO_REUSEPORT`, several owners can bind the same port if they all pass `share=True`.
+    """
 
     def __init__(self) -> None:
         self._owners: dict[int, list[tuple[str, T, bool]]] = {}
         self._next = _FIRST_FREE
 
     def bind(self, address: str, port: int, owner: T, *, share: bool = False) -> int:
-        """Bind a port, or any free one if `port` is 0, and return it. Raises `OSError` (EADDRINUSE) on a conflict."""
+        """Bind a port and return its number. If `port` is 0, a free port is chosen.
+
+        Raises `OSError` (EADDRINUSE) if the port is already in use.
+        """
         if port == 0:
             port = self.free_port()
         for other, _, shared in self._owners.get(port, ()):

@@ -84,7 +84,7 @@ def port_number(port: str | int | None) -> int:
     """Convert a port to an integer. Raises `ValueError` or `OverflowError` if it is invalid."""
     number = int(port or 0)
     if not 0 <= number <= 65_535:
-        raise OverflowError(f"port {number} must be between 0 and 65535")
+        raise OverflowError(f"port must be between 0 and 65535, got {number}")
     return number
 
 
@@ -98,4 +98,4 @@ def is_address(name: str) -> bool:
 
 
 def _only_ipv4() -> socket.gaierror:
-    return socket.gaierror(socket.EAI_FAMILY, "the simulated network has IPv4 only")
+    return socket.gaierror(socket.EAI_FAMILY, "the simulated network supports IPv4 only")

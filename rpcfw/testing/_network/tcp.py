@@ -22,11 +22,14 @@ Address = tuple[str, int]
 
 SEND_BUFFER_BYTES = RECEIVE_BUFFER_BYTES = 262_144
 PATIENCE_S = 30.0
-"""The connection breaks when the peer has acknowledged nothing for this time."""
+"""The time in seconds without an acknowledgement after which a connection times out."""
 CONNECT_PATIENCE_S = 130.0
 _LEAST_RTO_S = 0.2
 _LONGEST_RTO_S, _LONGEST_CONNECT_RTO_S = 3.0, 64.0
-"""The maximum retransmission timeouts. Linux uses up to 120 s and 15 minutes in total, for as many attempts."""
+"""The maximum retransmission timeouts for open and connecting sockets, in seconds.
+
+Linux makes about as many retransmissions, but waits up to 120 seconds between them and 15 minutes in total.
+"""
 _ACK_DELAY_S, _ACK_BYTES = 0.04, 32_768
 """An acknowledgement is delayed for this long, or until this many bytes arrive (RFC 9293, 3.8.6.3)."""
 _FIN_WAIT_S = 60.0
@@ -160,7 +163,7 @@ class TcpSocket:
             self._refused()
             return
         if not self._expected and not segment.syn:
-            return  # it belongs to an earlier connection with the same addresses
+            return  # the segment belongs to an earlier connection with the same addresses
         self._take_ack(segment)
         if segment.data or segment.syn or segment.fin or segment.probe:
             self._take(segment)
@@ -185,7 +188,7 @@ class TcpSocket:
             if self.wants_room:
                 self.changed()
         elif not self._sent:
-            self._progress_at = now  # the peer answers probes: it is alive, but does not read
+            self._progress_at = now  # the peer answers probes, so it is alive but not reading
         if not self.open:
             self._check_open()
 
@@ -197,7 +200,7 @@ class TcpSocket:
             sent = self._sent.popleft()
             clear = clear and not sent.again
             round_trip_s = now - sent.departs
-        if clear:  # not with retransmitted segments, whose round trip is not known (Karn's algorithm)
+        if clear:  # skip retransmitted segments, whose round-trip time is ambiguous (Karn's algorithm)
             self._round_trips.add(round_trip_s)
 
     def _take(self, segment: Segment) -> None:
@@ -360,9 +363,9 @@ class TcpSocket:
             return
         now = self._medium.now()
         patience_s = CONNECT_PATIENCE_S if self._dials and not self.open else PATIENCE_S
-        gives_up_at = self._progress_at + patience_s
+        times_out_at = self._progress_at + patience_s
         if now >= self._due:
-            if now >= gives_up_at:
+            if now >= times_out_at:
                 self._over(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
                 return
             self._attempts += 1
@@ -372,7 +375,7 @@ class TcpSocket:
             else:
                 departs = self._emit(Segment(self._next, probe=True), "probe")
                 self._due = departs + self._rto_s()
-            self._due = min(self._due, max(gives_up_at, now + _LEAST_RTO_S))
+            self._due = min(self._due, max(times_out_at, now + _LEAST_RTO_S))
         self._arm()
 
 

@@ -29,7 +29,7 @@ def ensure(truth: bool, otherwise: str) -> None:
 
 
 class Watch:
-    """Reads a service's server lists from `Registry.watch`, and asserts that each is valid and not a repeat."""
+    """A test helper that reads updates from `Registry.watch` and asserts that each is valid and reports a change."""
 
     def __init__(self, place: Place, registry: Registry, service: str = ORDERS) -> None:
         self._place = place
@@ -41,9 +41,9 @@ class Watch:
         """Return the service's next set of registrations. Raises `StopAsyncIteration` when the watch ends."""
         snapshot = await anext(self._snapshots)
         ensure(isinstance(snapshot, frozenset), f"a snapshot must be a frozenset, not {snapshot!r}")
-        ensure(snapshot != self._last, f"received the same snapshot twice: {said(snapshot)}")
+        ensure(snapshot != self._last, f"received the same snapshot twice: {format_snapshot(snapshot)}")
         others = {entry.service for entry in snapshot} - {self._service}
-        ensure(not others, f"a watch of {self._service} shows {', '.join(sorted(others))} as well")
+        ensure(not others, f"watch({self._service!r}) yielded other services: {', '.join(sorted(others))}")
         self._last = snapshot
         return snapshot
 
@@ -52,13 +52,17 @@ class Watch:
     ) -> None:
         """Read registry updates until the service's registrations are exactly `expected`.
 
-        Every snapshot must contain `always` and must not contain `never`.
+        If `always` is given, every update must include that registration. If `never` is given, no update may include
+        it.
         """
-        wanted = said(frozenset(expected)) or "nobody"
+        wanted = format_snapshot(frozenset(expected)) or "no servers"
 
         def seen(snapshot: Snapshot) -> bool:
             kept = (always is None or always in snapshot) and never not in snapshot
-            ensure(kept, f"{wanted} was expected, but {said(snapshot) or 'nobody'} came in between")
+            ensure(
+                kept,
+                f"unexpected update while waiting for {wanted}: {format_snapshot(snapshot) or 'no servers'}",
+            )
             return snapshot == frozenset(expected)
 
         await self.until_true(seen, wanted)
@@ -74,23 +78,23 @@ class Watch:
         )
 
     async def until_true(self, condition: Callable[[Snapshot], bool], wanted: str) -> None:
-        """Read registry updates until the registrations meet the condition, starting with the last ones read."""
+        """Read registry updates until `condition` returns True for the latest set of registrations."""
         try:
             async with asyncio.timeout(self._place.patience_s):
                 while self._last is None or not condition(self._last):
                     await self.next()
         except TimeoutError:
-            seen = "nothing yet" if self._last is None else said(self._last) or "nobody"
+            seen = "nothing yet" if self._last is None else format_snapshot(self._last) or "no servers"
             raise AssertionError(
-                f"not seen within {self._place.patience_s:g} s: {wanted}; last seen: {seen}"
+                f"timed out after {self._place.patience_s:g} s waiting for {wanted}; last update: {seen}"
             ) from None
 
     async def close(self) -> None:
-        """Close the watch."""
+        """Close the underlying `Registry.watch` iterator."""
         await self._snapshots.aclose()
 
 
-def said(snapshot: Snapshot) -> str:
+def format_snapshot(snapshot: Snapshot) -> str:
     """Format a set of service registrations as a comma-separated list, for assertion messages."""
     return ", ".join(sorted(f"{entry.service} at {entry.endpoint}" for entry in snapshot))
 
@@ -157,8 +161,8 @@ async def refused(place: Place, what: Awaitable[Any], *codes: Code) -> None:
     except TimeoutError:
         raise AssertionError(f"the call did not finish within {place.patience_s:g} s") from None
     if refusal is None:
-        raise AssertionError(f"the call did not raise {codes[0].name}")
-    ensure(refusal.code in codes, f"raised {refusal!r} instead of {codes[0].name}")
+        raise AssertionError(f"expected RpcError with code {codes[0].name}, but the call succeeded")
+    ensure(refusal.code in codes, f"expected RpcError with code {codes[0].name}, got {refusal!r}")
     ensure(bool(refusal.message), "the error has no message")
 
 
@@ -175,5 +179,5 @@ async def ended(watch: Watch) -> None:
     except StopAsyncIteration:
         return
     raise AssertionError(
-        f"a watch continued after its registry was closed and returned {said(snapshot) or 'no servers'}"
+        f"watch() did not stop after the registry was closed; it yielded {format_snapshot(snapshot) or 'no servers'}"
     )

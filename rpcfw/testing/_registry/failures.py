@@ -39,7 +39,7 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
 
 
 async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
-    """Check that a restarted server replaces its registration immediately and keeps it when the old lease expires."""
+    """Check that a restarted server's new registration replaces the old one and outlives the old one's lease."""
     old, new, other = registration(weight=100), registration(weight=10), registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()
@@ -61,14 +61,17 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
 
 
 async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
-    """Check that a watch keeps its servers while the registry's backend is down, and `problem` is set only then."""
+    """Check that a watcher receives no updates while the registry's backend is down.
+
+    `Registry.problem` must be set during the outage and cleared afterwards.
+    """
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch), server.register(one):
         await watch.until(one)
         more = asyncio.create_task(watch.next())
         await place.stop_backend()
         try:
-            await soon(place, lambda: bool(client.problem), "a `problem` of the watching registry")
+            await soon(place, lambda: bool(client.problem), "the watcher's `Registry.problem` to be set")
             await settle()
             ensure(not more.done(), f"the watch yielded during the outage: {more!r}")
         finally:
@@ -76,23 +79,23 @@ async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
             more.cancel()
             await asyncio.wait([more])
         again = Watch(place, client)
-        await soon(place, lambda: not server.problem, "the end of the `problem` of the server's registry")
+        await soon(place, lambda: not server.problem, "the server's `Registry.problem` to be cleared")
         async with server.register(two):
             await again.until(one, two)
-        await soon(place, lambda: not client.problem, "the end of the `problem`")
+        await soon(place, lambda: not client.problem, "the watcher's `Registry.problem` to be cleared")
         await again.close()
 
 
 async def a_watch_goes_on_after_an_outage(place: Outages) -> None:
-    """Check that an existing watch yields updates again after the registry's backend recovers."""
+    """Check that `Registry.watch` yields updates again after the registry's backend recovers."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, watching(place) as (client, watch):
         async with server.register(one):
             await watch.until(one)
             await place.stop_backend()
-            await soon(place, lambda: bool(client.problem), "a `problem` of the watching registry")
+            await soon(place, lambda: bool(client.problem), "the watcher's `Registry.problem` to be set")
             await place.start_backend()
-            await soon(place, lambda: not server.problem, "the end of the `problem` of the server's registry")
+            await soon(place, lambda: not server.problem, "the server's `Registry.problem` to be cleared")
             async with server.register(two):
                 await watch.until(one, two)
             await watch.until(one)
@@ -104,9 +107,7 @@ async def registrations_are_made_again_after_an_outage(place: Outages) -> None:
     one, two = registration(7001), registration(7002, service=STOCK)
     async with opened(place) as server, server.register(one), server.register(two):
         await place.stop_backend()
-        await soon(
-            place, lambda: bool(server.problem), "a `problem` of the registry that keeps registrations"
-        )
+        await soon(place, lambda: bool(server.problem), "the server's `Registry.problem` to be set")
         await place.start_backend()
         async with watching(place) as (_, watch), watching(place, STOCK) as (_, stocks):
             await watch.until(one)
@@ -114,7 +115,7 @@ async def registrations_are_made_again_after_an_outage(place: Outages) -> None:
 
 
 async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> None:
-    """Check that deregistering during an outage finishes in time without an error, and is not undone later."""
+    """Check that deregistering during an outage succeeds, and that the server is not listed again afterwards."""
     one, two = registration(7001), registration(7002)
     async with opened(place) as server, server.register(one):
         leaving = contextlib.AsyncExitStack()
@@ -138,7 +139,7 @@ async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
             await place.start_backend()
         async with watching(place) as (other, watch), other.register(one):
             again = Watch(place, server)
-            await again.until(one, never=unwanted)  # it reaches the store again, and could now register
+            await again.until(one, never=unwanted)  # the server's registry has reconnected by now
             await settle()
             async with other.register(two):
                 await watch.until(one, two, never=unwanted)
@@ -156,14 +157,14 @@ async def listing_services_during_an_outage_is_unavailable(place: Outages) -> No
 
 
 async def a_watch_that_begins_during_an_outage_waits_for_its_end(place: Outages) -> None:
-    """Check that a watch started during an outage neither fails nor yields until the store is back."""
+    """Check that `Registry.watch`, if called during an outage, waits for the backend to recover without failing."""
     entry = registration()
     async with opened(place) as server:
         await place.stop_backend()
         async with watching(place) as (client, watch):
             first = asyncio.create_task(watch.next())
             try:
-                await soon(place, lambda: bool(client.problem), "a `problem` of the watching registry")
+                await soon(place, lambda: bool(client.problem), "the watcher's `Registry.problem` to be set")
                 await settle()
                 ensure(not first.done(), f"a watch started during an outage yielded {first!r}")
             finally:
@@ -186,7 +187,7 @@ async def closing_during_an_outage_takes_bounded_time(place: Outages) -> None:
         async with asyncio.timeout(place.patience_s):
             await registry.close()
     await ended(watch)
-    await soon(place, lambda: not tasks_here() - before, "the end of all tasks of a closed registry")
+    await soon(place, lambda: not tasks_here() - before, "the closed registry's tasks to finish")
     await place.start_backend()
 
 

@@ -34,7 +34,7 @@ class Place(Protocol):
     patience_s: float
 
     def open(self) -> Registry:
-        """Return a new, independent registry that is connected to this store. The test closes the registry."""
+        """Return a new registry that is connected to this environment's backend. The caller must close it."""
         ...
 
 
@@ -42,7 +42,7 @@ class Offers(Place, Protocol):
     """A test environment for read-only registries, such as a file or DNS."""
 
     async def offer(self, service: str, endpoints: Sequence[Endpoint]) -> None:
-        """Make the store list exactly these servers for the service."""
+        """Set the endpoints that the registry's backend lists for a service."""
         ...
 
 
@@ -50,7 +50,7 @@ class Leases(Place, Protocol):
     """A test environment for registries whose entries expire when a crashed server stops renewing them."""
 
     async def crash(self, registry: Registry) -> None:
-        """Simulate a crash of the process that owns a registry, so that it stops renewing without deregistering.
+        """Simulate a server crash, in which a registry stops renewing its leases and does not deregister.
 
         The registry's leases must expire within `patience_s`. The test later exits the `register` blocks and closes
         the registry. Neither step may raise an error or reach the store.
@@ -62,11 +62,11 @@ class Outages(Place, Protocol):
     """A test environment that can stop and restart the registry's backend, to simulate an outage."""
 
     async def stop_backend(self) -> None:
-        """Make the store unavailable. Open connections break, and the store may lose its data."""
+        """Stop the registry's backend. Open connections are dropped, and stored data may be lost."""
         ...
 
     async def start_backend(self) -> None:
-        """Make the store available again at the same address."""
+        """Restart the registry's backend at the same address."""
         ...
 
 

@@ -31,7 +31,7 @@ _SIMULATION, _CLOCK = "simulation", "virtual_clock"
 _FIXTURES = (_SIMULATION, _CLOCK, "rpcfw_memory", "rpcfw_registry")
 _MARK = "seeds"
 _played = pytest.StashKey["Simulation"]()
-"""The simulation that the test ran last."""
+"""The stash key for the test's most recent simulation."""
 
 
 # ------------------------------------------------------------------------------------------------ settings
@@ -50,10 +50,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Reject a seed count below 1."""
+    """Raise `pytest.UsageError` if `--rpcfw-seeds` is less than 1."""
     count: int | None = config.getoption("rpcfw_seeds")
     if count is not None and count < 1:
-        raise pytest.UsageError(f"--rpcfw-seeds {count} must be at least 1")
+        raise pytest.UsageError(f"--rpcfw-seeds must be at least 1, got {count}")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -87,7 +87,8 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
         count, first = 0, 0
     if count < 1:
         pytest.fail(
-            f"{mark} has no valid count; write @pytest.mark.{_MARK}(100) or @pytest.mark.{_MARK}(100, first=5000)",
+            f"invalid seed count in {mark}; use a positive integer, as in @pytest.mark.{_MARK}(100) "
+            f"or @pytest.mark.{_MARK}(100, first=5000)",
             pytrace=False,
         )
     count = item.config.getoption("rpcfw_seeds") or count
@@ -142,7 +143,7 @@ def simulation(request: pytest.FixtureRequest) -> Iterator[Simulation]:
 
 @pytest.fixture
 def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
-    """Provide virtual time, in which waiting takes no real time. Real I/O raises `RealIOError`.
+    """Provide a virtual clock, so that sleeps and timeouts complete without delay. Real I/O raises `RealIOError`.
 
     An async test that uses this fixture runs in virtual time automatically. A sync test calls `virtual_clock.run`.
     """
@@ -154,7 +155,7 @@ def virtual_clock(request: pytest.FixtureRequest) -> Iterator[VirtualClock]:
 
 
 def _reject_dependent_fixtures(item: pytest.Function) -> None:
-    """Reject fixtures that depend on `simulation`, because they would keep using the first seed's cluster."""
+    """Fail the test if another fixture depends on the `simulation` fixture, which is recreated for each seed."""
     definitions: Mapping[str, Sequence[Any]] = item._fixtureinfo.name2fixturedefs
     others = [name for name, found in definitions.items() if found and _SIMULATION in found[-1].argnames]
     if others:
@@ -170,7 +171,7 @@ def _reject_dependent_fixtures(item: pytest.Function) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
-    """Make simulated async tests look synchronous, so that other plugins do not run them on their own event loops."""
+    """Wrap simulated async tests in sync functions, so that other plugins do not run them on their own event loops."""
     _take_over(metafunc.definition)
     return (yield)
 
@@ -221,7 +222,7 @@ def _takes(item: pytest.Function, name: str) -> bool:
 
 
 def _is_ours(definitions: Sequence[Any] | None) -> bool:
-    """Return whether the active definition of a fixture comes from this plugin. The last definition is active."""
+    """Return whether a fixture is provided by this plugin and has not been overridden."""
     return definitions is not None and bool(definitions) and definitions[-1].func.__module__ == __name__
 
 
@@ -231,7 +232,7 @@ def _test_of(item: pytest.Function) -> Callable[..., Any]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Reject the `seeds` marker on a test where it has no effect."""
+    """Fail a test that has the `seeds` marker and uses rpcfw's fixtures, but not the `simulation` fixture."""
     marked = any(mark.name == _MARK for mark in item.own_markers)
     if not marked or not isinstance(item, pytest.Function) or _runs_per_seed(item):
         return
@@ -260,7 +261,7 @@ def _play_seeds(item: pytest.Function, test: Callable[..., Any], arguments: Mapp
                 raise
             except BaseException as error:
                 error.add_note(
-                    f"seed {seed}, after {number} that passed; to replay it: {_command(item, seed)}"
+                    f"seed {seed} failed after {number} passed; to replay it: {_command(item, seed)}"
                 )
                 raise
             del item.stash[_played]
@@ -315,7 +316,7 @@ def pytest_runtest_makereport(
 
 
 def _hide_rpcfw_frames() -> None:
-    """Hide the stack frames between a test's call and the error. ``--full-trace`` shows them."""
+    """Hide rpcfw's internal frames in pytest tracebacks of RPC errors. Use ``--full-trace`` to show them."""
     if (errors := sys.modules.get("rpcfw.errors")) is None:
         return
 
