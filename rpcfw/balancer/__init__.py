@@ -1,4 +1,4 @@
-"""Client-side load balancing policies. They do no I/O and choose among the nodes that the cluster provides."""
+"""Client-side load balancing policies. Each policy chooses the node (server) that receives a call."""
 
 from rpcfw.balancer.consistent_hash import ConsistentHash, IpHash
 from rpcfw.balancer.keys import Key, by_argument, by_metadata

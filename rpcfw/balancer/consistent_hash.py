@@ -58,7 +58,7 @@ class ConsistentHash:
         check_number(bound, "bound")
         check_number(floor, "floor")
         if not bound >= 1:
-            raise ValueError(f"bound={bound!r} must be 1 or more")
+            raise ValueError(f"bound must be at least 1, got {bound!r}")
         self._key = key
         self._bound = bound
         self._floor = floor if bound != math.inf else math.inf
@@ -70,7 +70,7 @@ class ConsistentHash:
         self._until_cleanup = _CALLS_PER_CLEANUP
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """Return the node for the call's key."""
+        """Return the node that the call's hash key maps to."""
         if len(nodes) == 1:
             return nodes[0]
         key = self._key(call)
@@ -163,7 +163,7 @@ class IpHash:
         self._hash = ConsistentHash(self._caller, bound=bound, rng=rng)
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """Return the node for the caller's address."""
+        """Return the node that the caller's IP address hashes to."""
         return self._hash.pick(nodes, call)
 
     def _caller(self, call: Call) -> bytes:

@@ -18,13 +18,13 @@ Key = Callable[[Call], bytes | None]
 
 
 def by_argument(*names: str) -> Key:
-    """Return a key function that uses the values of one or more arguments.
+    """Return a function that builds a call's routing key from the values of the named arguments.
 
     A call has no key if one of the arguments is missing or `None`. If a value is not JSON serializable, such as a
     stream, the call raises `TypeError`.
     """
     if not names:
-        raise ValueError("by_argument() needs the name of at least one argument")
+        raise ValueError("by_argument() requires at least one argument name")
 
     for name in names:
         check_text(name, "name", 'by_argument("user_id")')
@@ -47,10 +47,13 @@ def by_argument(*names: str) -> Key:
 
 
 def by_metadata(name: str) -> Key:
-    """Return a key function that uses the value of a metadata entry. Calls without that entry have no key."""
+    """Return a function that reads a call's routing key from the metadata entry `name`.
+
+    The function returns `None` if the call has no such entry.
+    """
     check_text(name, "name", 'by_metadata("session")')
     if not name or name != name.lower():
-        raise ValueError(f"by_metadata({name!r}): metadata names must be non-empty and lower-case")
+        raise ValueError(f"metadata name must be a non-empty lowercase string, got {name!r}")
 
     def key(call: Call) -> bytes | None:
         value = call.metadata.get(name)
@@ -74,5 +77,5 @@ def _stable(value: Any) -> bytes:
 def _plain(value: Any) -> Any:
     dump = getattr(value, "model_dump", None)  # msgspec cannot encode pydantic models
     if dump is None:
-        raise TypeError(f"{value!r} cannot be a key: use an argument that is JSON serializable")
+        raise TypeError(f"cannot use {value!r} as a routing key because it is not JSON serializable")
     return dump(mode="json")

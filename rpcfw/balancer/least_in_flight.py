@@ -29,7 +29,7 @@ class LeastInFlight:
         self._random = (rng or new_rng()).random
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
-        """Return the least busy node."""
+        """Return the node with the fewest calls in progress relative to its weight."""
         least = float("inf")
         equals: list[Node] = []
         for node in nodes:

@@ -39,7 +39,7 @@ class LeastLoaded:
     def __init__(self, *, rng: random.Random | None = None, lag_s: float = LAG_S) -> None:
         check_number(lag_s, "lag_s")
         if not lag_s > 0:
-            raise ValueError(f"lag_s={lag_s!r} must be more than 0 seconds")
+            raise ValueError(f"lag_s must be a positive number, got {lag_s!r}")
         self._random = (rng or new_rng()).random
         self._lag_s = lag_s
 

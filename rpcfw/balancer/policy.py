@@ -65,7 +65,7 @@ class Node(Protocol):
 
     @property
     def handler(self) -> Handler:
-        """The handler that sends calls to this node."""
+        """The async callable that sends a call to this node."""
         ...
 
 
@@ -93,7 +93,7 @@ class Balancer(Protocol):
 class ClockAware(Protocol):
     """The protocol for load balancers and other policies that get the current time from the client.
 
-    The client passes in the event loop's clock, because looking up the running loop costs more than picking a node.
+    The client passes in the event loop's clock, which avoids the cost of looking up the running loop on every call.
     """
 
     def use_clock(self, clock: Callable[[], float]) -> None:
@@ -104,11 +104,11 @@ class ClockAware(Protocol):
         ...
 
 
-Timed = ClockAware  # the older name
+Timed = ClockAware  # alias for backwards compatibility
 
 
 UNKNOWN_S = 1e6
-"""Assumed latency of a node that has never replied. It is higher than any real latency."""
+"""Placeholder latency in seconds for a node that has never replied, chosen to exceed any real latency."""
 
 
 def loop_time() -> float:

@@ -23,14 +23,14 @@ from rpcfw.balancer.statistics import Statistics
 FORCE_S = 3.0
 _MAX_DOUBLINGS = 10
 _MAX_PAIRED_NODES = 16
-"""Up to this many nodes, all pairs are precomputed so that a pick needs only one random index."""
+"""Maximum number of nodes for which the balancer precomputes all possible pairs of nodes."""
 _MISSES_BEFORE_REBUILD = 64
-"""Number of cache misses before the pairs are rebuilt for new nodes. Rebuilding costs about this many picks."""
+"""Number of cache misses before the cache of node pairs is rebuilt. A rebuild is about as slow as this many picks."""
 _BITS = 15
+"""Number of random bits used to choose a node. This is faster than a random float and enough for 1,000 nodes."""
 _LOW = (1 << _BITS) - 1
-"""Random bits per choice. This is cheaper than a float and uniform enough for up to 1,000 nodes or pairs."""
 _SAME_S = 0.005
-"""Latencies measured within this interval of each other are compared without decay, which would be under 1%."""
+"""Two latency samples taken within this many seconds are compared directly, because their decay is below 1%."""
 _Pair = tuple[Node, Node, Statistics, Statistics]
 
 
@@ -65,7 +65,7 @@ class PowerOfTwo:
     ) -> None:
         check_number(force_s, "force_s")
         if not force_s > 0:
-            raise ValueError(f"force_s={force_s!r} must be more than 0 seconds")
+            raise ValueError(f"force_s must be a positive number, got {force_s!r}")
         self._bits = (rng or new_rng()).getrandbits
         self._force_s = force_s
         self._own_clock = clock is not None
@@ -89,10 +89,9 @@ class PowerOfTwo:
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 
     def _pairs_of(self, nodes: Sequence[Node]) -> Sequence[_Pair]:
-        """Return every ordered pair of `nodes`, so that two nodes can be drawn with a single random choice.
+        """Build and cache all ordered pairs of `nodes`, so that two nodes can be selected with one random number.
 
-        The pairs are only built for a short node list that is passed repeatedly. Otherwise the result is empty. Calls
-        to other services and calls that are restricted to some nodes use different lists.
+        Returns an empty sequence if the node list is too long or has not been used often enough to be worth caching.
         """
         self._misses += 1
         if nodes is not self._other:
@@ -117,9 +116,9 @@ class PowerOfTwo:
         return one, two, one.statistics, two.statistics
 
     def _compare(self, nodes: Sequence[Node], call: Call, better: Node, worse: Node) -> Node:
-        """Return the less loaded of two nodes.
+        """Return the node with the lower load, unless the other node has been idle for `force_s` seconds.
 
-        If the more loaded node has been idle for `force_s` seconds, return that node instead.
+        An idle node is picked so that its latency is measured again.
         """
         now = self._clock()
         load, other = _load(better, now), _load(worse, now)

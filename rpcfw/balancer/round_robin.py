@@ -13,9 +13,9 @@ from rpcfw.balancer.policy import Node
 
 _MAX_SERVICES = 1024
 _STABLE_PICKS = 8
-"""Consecutive picks from one sequence before switching from counts to positions and dropping other nodes."""
+"""Number of consecutive calls with the same node list after which the balancer caches the rotation order."""
 _MAX_MISSED_TURNS = 4
-"""Maximum number of missed turns that a node can make up after being excluded."""
+"""Maximum number of extra calls that a node receives to catch up after it was left out of the rotation."""
 
 
 class RoundRobin:
@@ -114,7 +114,7 @@ class _Rotation:
         return picked
 
     def _settle(self) -> None:
-        """Work out how often each node has been picked, from the completed rounds and the current list position."""
+        """Update the number of times each node has been picked, and discard the cached rotation order."""
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):

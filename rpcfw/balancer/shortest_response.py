@@ -15,7 +15,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw.balancer.policy import UNKNOWN_S, Node, loop_time, pick_weighted
 
 REFRESH_S = 0.1
-"""How long a mean is used before it is computed again."""
+"""How long a node's mean latency is cached, in seconds."""
 
 
 class ShortestResponse:

@@ -13,7 +13,7 @@ from rpcfw._core.call import Call
 from rpcfw.balancer.policy import Node
 
 GENERATION = 1024
-"""Number of picks per generation. A node that is absent for two generations loses its credit."""
+"""Number of calls between cleanups, which discard the scores of nodes that were unused for two such periods."""
 _MAX_SERVICES = 1024
 
 
@@ -53,7 +53,7 @@ class _Credit:
 
 
 class _Credits:
-    """The weighted round-robin scores of one service's nodes, which determine the node that is picked next."""
+    """The weighted round-robin state of one service, with a running score for each node."""
 
     __slots__ = ("_credits", "_left", "_nodes", "_older", "_recent", "_rotation")
 

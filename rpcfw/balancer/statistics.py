@@ -60,7 +60,7 @@ class Statistics(NodeLoad):
         return state_of(self, plain.NodeLoad)
 
     def succeeded(self, now: float, latency_s: float) -> None:
-        """Record a call that succeeded, or that failed with an error not caused by the node."""
+        """Record a successful call. Errors not caused by the node, such as invalid arguments, count as successes."""
         if now >= self._bucket_ends:
             self._turn(now)
         self.successes += 1
@@ -74,7 +74,7 @@ class Statistics(NodeLoad):
         self.seen_at = now
 
     def failed(self, now: float, latency_s: float) -> None:
-        """Record a failure caused by the node. A fast failure does not lower the latency estimate."""
+        """Record a call that failed because of the node. A failure never lowers the latency estimate."""
         if now >= self._bucket_ends:
             self._turn(now)
         self.failures += 1
@@ -92,7 +92,10 @@ class Statistics(NodeLoad):
         return self.peak_s * _exp((self.seen_at - now) / self.decay_s)
 
     def window(self, now: float) -> tuple[int, int, float]:
-        """Return the window's success count, failure count, and mean latency of successful calls (0 if none)."""
+        """Return `(successes, failures, mean_latency_s)` for the calls in the sliding window.
+
+        The mean covers successful calls only, and is 0 if there are none.
+        """
         oldest = int(now / self._bucket_s) - BUCKETS
         successes, failures, total_s = 0, 0, 0.0
         for number, good, bad, latency_s in (*self._buckets, self._present()):
@@ -103,14 +106,17 @@ class Statistics(NodeLoad):
         return successes, failures, total_s / successes if successes else 0.0
 
     def forget(self) -> None:
-        """Reset the window and the latency, for example after the node restarts. Calls in progress still count."""
+        """Reset the recent call statistics and the latency estimate, for example after the node restarts.
+
+        The number of calls in progress is not reset.
+        """
         self.consecutive_failures = 0
         self.peak_s, self.seen_at = 0.0, -math.inf
         self._buckets.clear()
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:
-        """Return the counters for the newest time slice (bucket) of the sliding window of call statistics."""
+        """Return the current time bucket's index, success count, failure count and total latency."""
         good, bad = self.successes - self._successes_before, self.failures - self._failures_before
         return self._bucket, good, bad, self.total_s - self._total_before_s
 

@@ -1,4 +1,4 @@
-"""Client-side throttling, which rejects calls locally at about the rate at which the node has been rejecting them.
+"""Adaptive client-side throttling, which rejects some calls locally when a server is overloaded.
 
 See Beyer et al., "Site Reliability Engineering" (2016), chapter 21, "Client-Side Throttling". The default window and
 minimum request count come from Kratos.
@@ -56,9 +56,9 @@ class AdaptiveThrottle:
         rng: random.Random | None = None,
     ) -> None:
         if not k > 1:
-            raise ValueError(f"k={k!r} must be more than 1")
+            raise ValueError(f"k must be greater than 1, got {k!r}")
         if min_requests < 1:
-            raise ValueError(f"min_requests={min_requests!r} must be at least 1")
+            raise ValueError(f"min_requests must be at least 1, got {min_requests!r}")
         self._k = k
         self._min_requests = min_requests
         self._window = SecondsWindow(window_s)
@@ -73,11 +73,11 @@ class AdaptiveThrottle:
         return State.HALF_OPEN if self.refused_share(now) > 0 else State.CLOSED
 
     def permits(self, now: float) -> bool:
-        """Return `True`, because this breaker never rejects all calls."""
+        """Always return `True`. This circuit breaker only rejects a fraction of calls and never opens fully."""
         return True
 
     def refused_share(self, now: float) -> float:
-        """Return the current probability that a call is rejected. It is always less than 1."""
+        """Return the current probability that a call is rejected, which is always less than 1."""
         requests, refused = self._window.count(now)
         surplus = requests - self._k * (requests - refused)
         if surplus <= 0 or requests < self._min_requests:
@@ -85,7 +85,7 @@ class AdaptiveThrottle:
         return surplus / (requests + 1)
 
     def enter(self, now: float) -> int:
-        """Decide at random, based on recent failures, whether to allow a call. Return 1 if allowed, otherwise 0."""
+        """Return 1 to allow a call or 0 to reject it. The probability of rejection rises with the failure rate."""
         share = self.refused_share(now)
         if self._notified_state is not State.CLOSED or share:
             self._notify(now, share)
@@ -95,12 +95,12 @@ class AdaptiveThrottle:
         return 1
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
-        """Count a finished call towards the failure rate that determines how many calls are rejected."""
+        """Record whether a finished call failed. The call is ignored if `failed` is `None`."""
         if failed is not None:
             self._window.add(now, failed)
 
     def retry_at(self, now: float) -> float:
-        """Return `now`, because a call may be attempted at any time."""
+        """Return the earliest time at which a call may be retried, which is always `now` for this circuit breaker."""
         return now
 
     def on_change(self, listener: Listener | None) -> None:
@@ -126,8 +126,8 @@ class AdaptiveThrottle:
         )
         if self._listener is not None:
             requests, refused = self._window.count(now)
-            why = f"of {requests} calls {requests - refused} were accepted: {share:.0%} are refused"
+            why = f"{requests - refused} of {requests} recent calls were accepted; rejecting {share:.0%} of calls"
             self._listener(before, after, why)
 
 
-Adaptive = AdaptiveThrottle  # the older name
+Adaptive = AdaptiveThrottle  # alias for backwards compatibility

@@ -44,15 +44,15 @@ class Recovery:
     def __post_init__(self) -> None:
         if not 0 < self.open_s <= self.max_open_s < math.inf:
             raise ValueError(
-                f"open_s={self.open_s!r} must be positive, and max_open_s={self.max_open_s!r} must be finite "
-                "and at least open_s"
+                "open_s must be positive and max_open_s must be a finite number no less than open_s, "
+                f"got open_s={self.open_s!r} and max_open_s={self.max_open_s!r}"
             )
         if self.probes < 1:
-            raise ValueError(f"probes={self.probes!r} must be at least 1")
+            raise ValueError(f"probes must be at least 1, got {self.probes!r}")
         if self.successes_to_close < 1:
-            raise ValueError(f"successes_to_close={self.successes_to_close!r} must be at least 1")
+            raise ValueError(f"successes_to_close must be at least 1, got {self.successes_to_close!r}")
         if not self.probe_timeout_s > 0:
-            raise ValueError(f"probe_timeout_s={self.probe_timeout_s!r} must be more than 0 seconds")
+            raise ValueError(f"probe_timeout_s must be a positive number, got {self.probe_timeout_s!r}")
 
 
 DEFAULT_RECOVERY = Recovery()
@@ -106,13 +106,16 @@ class Circuit:
         return State.OPEN if now < self._retry_at else State.HALF_OPEN
 
     def permits(self, now: float) -> bool:
-        """Return whether `enter()` would allow a call now."""
+        """Return whether the circuit breaker would currently allow a call."""
         if self.closed:
             return True
         return now >= self._retry_at and self._has_probe_slot(now)
 
     def enter(self, now: float) -> int:
-        """Ask the circuit breaker to allow a call. Return a ticket number to pass to `leave()`, or 0 if rejected."""
+        """Check whether the circuit breaker allows a call.
+
+        Returns a positive ticket number to pass to `leave()` when the call finishes, or 0 if the call is rejected.
+        """
         if self.closed:
             return self.ticket
         if now < self._retry_at:
@@ -158,10 +161,10 @@ class Circuit:
         self._openings += 1
         self._retry_at = now + open_s
         self._start(closed=False)
-        self._notify(before, State.OPEN, f"{why}; calls are refused for {open_s:.1f} s")
+        self._notify(before, State.OPEN, f"{why}; rejecting calls for {open_s:.1f} s")
 
     def _close(self) -> None:
-        why = f"probes succeeded: {self._successes}"
+        why = f"successful probe calls: {self._successes}"
         self._openings = 0
         self.ticket += 1
         self._start(closed=True)

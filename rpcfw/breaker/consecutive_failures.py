@@ -30,7 +30,7 @@ class ConsecutiveFailures(Circuit):
     ) -> None:
         super().__init__(recovery, rng)
         if failures < 1:
-            raise ValueError(f"failures={failures!r} must be at least 1")
+            raise ValueError(f"failures must be at least 1, got {failures!r}")
         self._failures = failures
         self._streak = 0
         self.needs_successes = False
@@ -44,7 +44,7 @@ class ConsecutiveFailures(Circuit):
             self.needs_successes = True
             if self._streak >= self._failures:
                 streak, self._streak = self._streak, 0
-                self.open(now, f"calls that failed in a row: {streak}")
+                self.open(now, f"consecutive failures: {streak}")
         elif failed is False:
             self._streak = 0
             self.needs_successes = False

@@ -12,7 +12,7 @@ FailureClassifier = Callable[[BaseException | None], "bool | None"]
 It takes the call's exception, or `None` for a result. It returns `True` for a failure, `False` for a success, or `None`
 to ignore the call.
 """
-Judge = FailureClassifier  # the older name
+Judge = FailureClassifier  # alias for backwards compatibility
 
 FAILURE_CODES = frozenset(
     (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNKNOWN, Code.DATA_LOSS)
@@ -25,17 +25,19 @@ in `raises=[...]` to keep them from counting as failures.
 """
 
 _NEITHER = frozenset((Code.CANCELLED, Code.RESOURCE_EXHAUSTED))
-"""Error codes that are ignored: a cancelled call has no outcome, and a busy node is still working."""
+"""Error codes that circuit breakers count as neither a success nor a failure."""
 
 
 def failure_codes(*codes: Code) -> FailureClassifier:
-    """Return a classifier like `is_failure` that treats the given error codes as failures.
+    """Return an error classifier for circuit breakers that counts the given error codes as node failures.
+
+    Use the returned function in place of `is_failure`.
 
     Raises:
         ValueError: If no codes are given.
     """
     if not codes:
-        raise ValueError("failure_codes() needs at least one code, as in failure_codes(Code.UNAVAILABLE)")
+        raise ValueError("failure_codes() requires at least one code, such as Code.UNAVAILABLE")
     failing = frozenset(codes)
     neither = _NEITHER - failing
 
@@ -69,5 +71,8 @@ def is_failure(error: BaseException | None) -> bool | None:
 
 
 def is_failure_or_overload(error: BaseException | None) -> bool | None:
-    """Classify an outcome like `is_failure`, but also count `RESOURCE_EXHAUSTED`. Use this with `AdaptiveThrottle`."""
+    """Return whether the outcome of a call indicates a failing or overloaded node.
+
+    Unlike `is_failure`, this function counts `RESOURCE_EXHAUSTED` as a failure. Use it with `AdaptiveThrottle`.
+    """
     return _classify_with_overload(error)

@@ -42,9 +42,11 @@ class FailureRatio(Circuit):
     ) -> None:
         super().__init__(recovery, rng)
         if not 0 < ratio <= 1:
-            raise ValueError(f"ratio={ratio!r} must be more than 0 and at most 1")
+            raise ValueError(f"ratio must be greater than 0 and at most 1, got {ratio!r}")
         if min_calls < 1 or (last is not None and not 1 <= min_calls <= last):
-            raise ValueError(f"min_calls={min_calls!r} must be at least 1 and no more than last={last!r}")
+            raise ValueError(
+                f"min_calls must be at least 1 and must not exceed last, got {min_calls=} and {last=}"
+            )
         self._ratio = ratio
         self._min_calls = min_calls
         self._window = CallsWindow(last) if last is not None else SecondsWindow(window_s)

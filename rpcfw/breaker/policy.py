@@ -11,15 +11,18 @@ class State(enum.Enum):
     """The state of a circuit breaker: closed (allows calls), open (rejects calls) or half-open (allows some)."""
 
     CLOSED = "closed"
-    """Calls are allowed."""
+    """The circuit breaker allows all calls."""
     OPEN = "open"
-    """Calls are rejected."""
+    """The circuit breaker rejects all calls."""
     HALF_OPEN = "half-open"
-    """A limited number of probe calls are allowed."""
+    """The circuit breaker allows a limited number of trial calls to test whether the node has recovered."""
 
 
 Listener = Callable[[State, State, str], None]
-"""A callback that receives the old state, the new state and a reason. It must not block or raise."""
+"""A callback for circuit breaker state changes.
+
+The callback receives the old state, the new state and a reason. It must not block or raise an exception.
+"""
 
 
 class Breaker(Protocol):
@@ -34,11 +37,14 @@ class Breaker(Protocol):
         ...
 
     def permits(self, now: float) -> bool:
-        """Return whether `enter()` may allow a call now, without changing any state."""
+        """Return whether the circuit breaker might currently allow a call, without changing its state."""
         ...
 
     def enter(self, now: float) -> int:
-        """Ask the circuit breaker to allow a call. Return a positive ticket to pass to `leave()`, or 0 if rejected."""
+        """Check whether the circuit breaker allows a call.
+
+        Returns a positive ticket number to pass to `leave()` when the call finishes, or 0 if the call is rejected.
+        """
         ...
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
@@ -56,5 +62,8 @@ class Breaker(Protocol):
         ...
 
     def on_change(self, listener: Listener | None) -> None:
-        """Set the listener to call from `enter()` and `leave()` on each state change, replacing any previous one."""
+        """Set the callback for state changes, replacing any previous callback.
+
+        The callback is invoked from `enter()` and `leave()`.
+        """
         ...

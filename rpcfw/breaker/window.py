@@ -15,7 +15,7 @@ class SecondsWindow:
 
     def __init__(self, window_s: float) -> None:
         if not window_s > 0:
-            raise ValueError(f"window_s={window_s!r} must be more than 0 seconds")
+            raise ValueError(f"window_s must be a positive number, got {window_s!r}")
         self._per_s = BUCKETS / window_s
         self._number = 0  # number of the current bucket
         self._calls = 0  # running totals; the totals at the start of the window are subtracted
@@ -41,7 +41,7 @@ class SecondsWindow:
         return self._calls - self._calls_before, self._failed - self._failed_before
 
     def clear(self) -> None:
-        """Empty the window."""
+        """Remove all recorded calls from the sliding window."""
         self._calls_before, self._failed_before = mark = self._calls, self._failed
         self._marks = [mark] * BUCKETS
 
@@ -60,7 +60,7 @@ class CallsWindow:
 
     def __init__(self, size: int) -> None:
         if size < 1:
-            raise ValueError(f"last={size!r} must be at least 1 call")
+            raise ValueError(f"last (the number of calls in the window) must be at least 1, got {size!r}")
         self._outcomes = bytearray(size)
         self._at = 0
         self._calls = 0
@@ -80,6 +80,6 @@ class CallsWindow:
         return self._calls, self._failed
 
     def clear(self) -> None:
-        """Empty the window."""
+        """Remove all recorded calls from the sliding window."""
         self._outcomes = bytearray(len(self._outcomes))
         self._at = self._calls = self._failed = 0

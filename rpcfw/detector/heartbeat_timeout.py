@@ -36,14 +36,14 @@ class HeartbeatTimeout:
         if misses is not None:
             if max_missed_heartbeats not in (_MISSED, misses):
                 raise TypeError(
-                    f"HeartbeatTimeout() got max_missed_heartbeats and misses={misses!r}, which set the same option: "
-                    "leave misses out"
+                    f"HeartbeatTimeout() got both max_missed_heartbeats and its alias misses={misses!r}; "
+                    "pass only max_missed_heartbeats"
                 )
             max_missed_heartbeats = misses
         if not 0 < interval_s < math.inf:
-            raise ValueError(f"interval_s={interval_s!r} must be more than 0 seconds, and finite")
+            raise ValueError(f"interval_s must be a positive, finite number, got {interval_s!r}")
         if max_missed_heartbeats < 1:
-            raise ValueError(f"max_missed_heartbeats={max_missed_heartbeats!r} must be at least 1")
+            raise ValueError(f"max_missed_heartbeats must be at least 1, got {max_missed_heartbeats!r}")
         self._span_s = interval_s * max_missed_heartbeats
         self._heard_at = -math.inf
         self._deadline = math.inf
@@ -67,4 +67,4 @@ class HeartbeatTimeout:
         return self._deadline
 
 
-Misses = HeartbeatTimeout  # the older name
+Misses = HeartbeatTimeout  # alias for backwards compatibility

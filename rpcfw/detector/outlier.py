@@ -12,15 +12,17 @@ import statistics
 from collections.abc import Iterator
 
 _SLOW_CALLS = 20
-"""Minimum number of calls for a node's mean latency to be compared."""
+"""Minimum number of successful calls that a node needs before it is checked for high latency."""
 _SLOW_HOSTS = 3
-"""Minimum number of nodes for comparing latencies. With fewer, there is no majority."""
+"""Minimum number of nodes required to detect a slow node by comparing it with the median latency."""
 _NONE: frozenset[str] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OutlierRules:
-    """Settings for outlier ejection. All times are in seconds.
+    """Settings for outlier ejection, which temporarily removes failing or slow nodes from load balancing.
+
+    All times are in seconds.
 
     Attributes:
         consecutive: The number of consecutive failures that eject a node, or `None` to disable this check.
@@ -67,23 +69,25 @@ class OutlierRules:
         for name in ("consecutive", "min_hosts", "min_requests"):
             number = getattr(self, name)
             if number is not None and number < 1:
-                raise ValueError(f"{name}={number!r} must be at least 1")
+                raise ValueError(f"{name} must be at least 1, got {number!r}")
         for name in ("max_ejected", "panic", "success_rate_margin"):
             if not 0 <= getattr(self, name) <= 1:
-                raise ValueError(f"{name}={getattr(self, name)!r} must be from 0 to 1")
+                raise ValueError(f"{name} must be between 0 and 1, got {getattr(self, name)!r}")
         if not 0 < self.interval_s < math.inf:
-            raise ValueError(f"interval_s={self.interval_s!r} must be more than 0 seconds, and finite")
+            raise ValueError(f"interval_s must be a positive, finite number, got {self.interval_s!r}")
         if not self.slow_least_s >= 0:
-            raise ValueError(f"slow_least_s={self.slow_least_s!r} must be 0 seconds or more")
+            raise ValueError(f"slow_least_s must be a non-negative number, got {self.slow_least_s!r}")
         if not 0 < self.ejection_s <= self.max_ejection_s < math.inf:
             raise ValueError(
-                f"ejection_s={self.ejection_s!r} must be positive, and max_ejection_s={self.max_ejection_s!r} "
-                "must be finite and at least ejection_s"
+                "ejection_s must be positive and max_ejection_s must be a finite number no less than ejection_s, "
+                f"got ejection_s={self.ejection_s!r} and max_ejection_s={self.max_ejection_s!r}"
             )
         if self.success_rate_stdev is not None and not self.success_rate_stdev > 0:
-            raise ValueError(f"success_rate_stdev={self.success_rate_stdev!r} must be more than 0, or None")
+            raise ValueError(
+                f"success_rate_stdev must be a positive number or None, got {self.success_rate_stdev!r}"
+            )
         if self.slow_factor is not None and not self.slow_factor > 1:
-            raise ValueError(f"slow_factor={self.slow_factor!r} must be more than 1, or None")
+            raise ValueError(f"slow_factor must be None or greater than 1, got {self.slow_factor!r}")
 
 
 DEFAULT_RULES = OutlierRules()
@@ -106,7 +110,7 @@ class EjectionDecision:
     why: str
 
 
-Judgement = EjectionDecision  # the older name
+Judgement = EjectionDecision  # alias for backwards compatibility
 
 
 class NodeRecord:
@@ -164,8 +168,8 @@ class Outlier:
         """Stop tracking a node that was removed or restarted.
 
         Returns:
-            An `EjectionDecision` for each ejected node that must receive calls again. With one node fewer, the
-                number of ejected nodes may otherwise exceed the `max_ejected` fraction.
+            An `EjectionDecision` for each node that is returned to load balancing early, so that the fraction of
+                ejected nodes stays within `max_ejected`.
         """
         self._records.pop(node_id, None)
         self.out.pop(node_id, None)
@@ -177,7 +181,7 @@ class Outlier:
         return back
 
     def succeeded(self, node_id: str, now: float, latency_s: float, calls: int = 1) -> None:
-        """Record a call that succeeded, or that failed with an error not caused by the node.
+        """Record a successful call. Errors that the node did not cause, such as invalid arguments, count as successes.
 
         You can report several calls at once with their total latency, provided you do so before the next `failed()` or
         `sweep()`.
@@ -202,30 +206,31 @@ class Outlier:
         consecutive = self._rules.consecutive
         if consecutive is None or record.streak < consecutive:
             return None
-        return self._eject(node_id, now, f"calls that failed in a row: {record.streak}")
+        return self._eject(node_id, now, f"consecutive failures: {record.streak}")
 
     def is_ejected(self, node_id: str, now: float) -> bool:
-        """Return whether a node is currently ejected."""
+        """Return whether a node is currently ejected (temporarily removed from load balancing)."""
         return now < self.out.get(node_id, now)
 
     def ejected(self, now: float) -> frozenset[str]:
-        """Return the IDs of the currently ejected nodes."""
+        """Return the IDs of the nodes that are currently ejected (temporarily removed from load balancing)."""
         if not self.out:
             return _NONE
         return frozenset(node_id for node_id, until in self.out.items() if now < until)
 
     def panicking(self, total: int, healthy: int) -> bool:
-        """Return whether so few nodes are healthy that ejected nodes should receive calls too.
+        """Return whether the fraction of healthy nodes is below the `panic` threshold.
 
-        A healthy node is reachable and not ejected. If most nodes fail, the cause is probably elsewhere, and the
-        remaining nodes could not handle all the traffic anyway.
+        A healthy node is reachable and has not been ejected from load balancing. Below the threshold, ejected nodes
+        should receive calls again, because the remaining nodes could not handle all the traffic.
         """
         return healthy < total * self._rules.panic
 
     def sweep(self, now: float) -> list[EjectionDecision]:
-        """Return nodes to load balancing when their ejection expires, and periodically eject failing or slow nodes.
+        """Run the periodic outlier check and return the resulting decisions.
 
-        Call this at the time returned by `next_look()`.
+        The check restores nodes whose ejection has expired. Once per `interval_s`, it also ejects failing or slow
+        nodes from load balancing. Call this method at the time returned by `next_look()`.
         """
         decisions = [
             EjectionDecision(node_id, False, until, "the ejection period ended")
@@ -305,7 +310,9 @@ class Outlier:
         record.clear()
         until = now + min(rules.ejection_s * record.times, rules.max_ejection_s)
         self.out[node_id] = until
-        return EjectionDecision(node_id, True, until, f"{why}; it gets no calls for {until - now:.0f} s")
+        return EjectionDecision(
+            node_id, True, until, f"{why}; excluded from load balancing for {until - now:.0f} s"
+        )
 
     def _max_ejected_nodes(self) -> int:
         """Return the maximum number of nodes that may be ejected."""

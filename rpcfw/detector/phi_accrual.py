@@ -15,9 +15,9 @@ from statistics import NormalDist
 _BELOW_ONE = math.nextafter(1.0, 0.0)
 _LN_10 = math.log(10.0)
 _FAR = 35.0
-"""Beyond this many standard deviations, the tail probability is close to float underflow."""
+"""Number of standard deviations above which the tail probability is approximated to avoid float underflow."""
 _MAX_THRESHOLD = 300.0
-"""10**-300 is nearly the smallest float."""
+"""Maximum phi threshold. It corresponds to a probability of 10**-300, which is close to the smallest float."""
 
 
 class PhiAccrual:
@@ -67,16 +67,16 @@ class PhiAccrual:
         acceptable_pause_s: float = 3.0,
     ) -> None:
         if not 0 < interval_s < math.inf:
-            raise ValueError(f"interval_s={interval_s!r} must be more than 0 seconds, and finite")
+            raise ValueError(f"interval_s must be a positive, finite number, got {interval_s!r}")
         if not 1 <= threshold <= _MAX_THRESHOLD:
-            raise ValueError(f"threshold={threshold!r} must be from 1 to {_MAX_THRESHOLD:.0f}")
+            raise ValueError(f"threshold must be between 1 and {_MAX_THRESHOLD:.0f}, got {threshold!r}")
         if window < 2:
-            raise ValueError(f"window={window!r} must be at least 2 intervals")
+            raise ValueError(f"window must be at least 2, got {window!r}")
         if not 0 < min_std_s < math.inf:
-            raise ValueError(f"min_std_s={min_std_s!r} must be more than 0 seconds, and finite")
+            raise ValueError(f"min_std_s must be a positive, finite number, got {min_std_s!r}")
         if not 0 <= acceptable_pause_s < math.inf:
             raise ValueError(
-                f"acceptable_pause_s={acceptable_pause_s!r} must be 0 seconds or more, and finite"
+                f"acceptable_pause_s must be a finite, non-negative number, got {acceptable_pause_s!r}"
             )
         self._threshold = threshold
         self._max_y = -NormalDist().inv_cdf(10.0**-threshold)
@@ -103,7 +103,7 @@ class PhiAccrual:
         self._deadline = now + self._mean_s + self._pause_s + self._max_y * self._std_s
 
     def suspicion(self, now: float) -> float:
-        """Return how strongly the node is suspected to have failed, as `phi / threshold`. At 1 or more, it is down."""
+        """Return the suspicion level, `phi / threshold`. The node is considered down if the level is 1 or more."""
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
         share = self.phi(now) / self._threshold
@@ -115,8 +115,9 @@ class PhiAccrual:
         return self._deadline
 
     def phi(self, now: float) -> float:
-        """Return phi, which is -log10 of the probability that a healthy node would be silent for this long.
+        """Return the phi value, which measures how likely it is that the node has failed.
 
+        Phi is `-log10(p)`, where `p` is the probability that a healthy node's next heartbeat arrives later than `now`.
         Returns 0 before the first heartbeat.
         """
         if self._deadline == math.inf or now <= self._heard_at:

@@ -17,12 +17,15 @@ class FailureDetector(Protocol):
         ...
 
     def suspicion(self, now: float) -> float:
-        """Return how strongly the node is suspected to have failed. The value rises from 0 after each heartbeat.
+        """Return the suspicion level, which indicates how likely it is that the node has failed.
 
-        At 1 or more, the node is considered down.
+        The level is 0 when a heartbeat arrives and increases over time. At 1 or more, the node is considered down.
         """
         ...
 
     def deadline(self) -> float:
-        """Return the time at which the suspicion level reaches 1 if no heartbeat arrives, or `math.inf` if never."""
+        """Return the time at which the node will be considered down if no further heartbeat arrives.
+
+        Returns `math.inf` if there is no such time, for example before the first heartbeat.
+        """
         ...

@@ -1,6 +1,6 @@
 """Concurrency and rate limiting algorithms, and the measurements they rely on. Middleware applies them to calls.
 
-They do no I/O, and the caller passes in the time. Only `LagMeter` and `Turns` use the event loop.
+The algorithms perform no I/O and take the current time as an argument. Only `LagMeter` and `Turns` use the event loop.
 """
 
 from rpcfw.limiter.budget import RetryBudget

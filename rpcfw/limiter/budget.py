@@ -1,7 +1,7 @@
 """Limits retries to a fraction of all calls, so that they do not make an outage worse.
 
 Based on Finagle's RetryBudget and the retry throttling in gRPC proposal A6, except that only retries that reach a
-server cost a token. The caller passes in the time. The `Retry` middleware decides which errors to retry and when.
+server cost a token. The `Retry` middleware decides which errors to retry and when.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from rpcfw._core.speedups import PendingDeposits, plain
 from rpcfw._core.speedups.plain import state_of
 
 _PARTS = 10
-"""Number of buckets in the window. Old calls expire one bucket at a time."""
+"""Number of time buckets in the sliding window that counts recent calls."""
 
 
 class RetryBudget(PendingDeposits):
@@ -54,11 +54,13 @@ class RetryBudget(PendingDeposits):
 
     def __init__(self, ratio: float = 0.1, *, reserve: float = 50.0, window_s: float = 10.0) -> None:
         if not 0 <= ratio < math.inf:
-            raise ValueError(f"ratio={ratio!r} must be 0 or more; pass the retries per call, such as 0.1")
+            raise ValueError(
+                f"ratio (retries per call) must be a finite, non-negative number such as 0.1, got {ratio!r}"
+            )
         if not reserve >= 0:
-            raise ValueError(f"reserve={reserve!r} must be 0 or more")
+            raise ValueError(f"reserve must be a non-negative number, got {reserve!r}")
         if not 0 < window_s < math.inf:
-            raise ValueError(f"window_s={window_s!r} must be more than 0 seconds")
+            raise ValueError(f"window_s must be a positive, finite number, got {window_s!r}")
         self.ratio = ratio
         self.reserve = reserve
         self._tokens = reserve
@@ -80,7 +82,10 @@ class RetryBudget(PendingDeposits):
         self._settle()
 
     def withdraw(self, now: float) -> bool:
-        """Take a token for a retry and return whether one was available. Call `refund()` if the retry is never sent."""
+        """Take one token from the retry budget. Return `False` if the budget is exhausted.
+
+        If the retry is never sent, call `refund()` to return the token.
+        """
         if now >= self._next:
             self._turn(now)
         self._settle()
@@ -90,13 +95,13 @@ class RetryBudget(PendingDeposits):
         return True
 
     def refund(self) -> None:
-        """Put a token back into the retry budget, because the retry it was taken for never reached a server."""
+        """Return one token to the retry budget. Call this method if a retry never reached a server."""
         self._settle()
         self._tokens = min(self._tokens + 1.0, self.capacity)
 
     @property
     def capacity(self) -> float:
-        """The maximum number of tokens, as of the latest time passed to the budget."""
+        """The maximum number of tokens that the retry budget can hold, based on the number of recent calls."""
         return max(self.reserve, self.ratio * (self._past + self._current + self.untold))
 
     def tokens(self, now: float) -> float:
@@ -107,19 +112,14 @@ class RetryBudget(PendingDeposits):
         return self._tokens
 
     def _settle(self) -> None:
-        """Add retry tokens for the calls that were counted in `untold` instead of being passed to `deposit()`.
-
-        The result is the same as depositing each call separately.
-        """
+        """Add tokens to the retry budget for all calls that have been counted but not yet credited."""
         calls, self.untold = self.untold, 0
         self._current += calls
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)
 
     def _turn(self, now: float) -> None:
-        """Advance the sliding window of call counts that determines the budget's capacity, dropping expired counts.
-
-        Calls whose tokens have not been added yet count towards the newest time slice.
-        """
+        """Advance the sliding window of call counts to the time `now`, discarding expired counts."""
+        # Calls whose tokens have not been added yet count towards the newest bucket.
         behind_s = now - self._next
         passed = 1 + int(min(behind_s / self._part_s, _PARTS))
         counts = [*self._counts, self._current, *[0] * (passed - 1)]

@@ -72,7 +72,7 @@ class Concurrency:
 
     def __init__(self, limit: int, queue: int = 0) -> None:
         if queue < 0:
-            raise ValueError(f"queue={queue!r} must be at least 0 calls")
+            raise ValueError(f"queue size must not be negative, got {queue!r}")
         self.queue = queue
         self.running = 0
         self._queues: tuple[deque[Ticket], ...] = tuple(deque() for _ in Priority)
@@ -83,13 +83,13 @@ class Concurrency:
 
     @property
     def limit(self) -> int:
-        """The number of slots. You can change it at any time without affecting calls in progress."""
+        """The maximum number of concurrent calls. Changing the limit does not affect calls in progress."""
         return self._limit
 
     @limit.setter
     def limit(self, limit: int) -> None:
         if limit < 1:
-            raise ValueError(f"limit={limit!r} must be at least 1")
+            raise ValueError(f"limit must be at least 1, got {limit!r}")
         self._limit = limit
         normal = math.ceil(limit * NORMAL_SHARE) if self._has_critical else limit
         self._ceilings = limit, normal, math.ceil(limit * SHEDDABLE_SHARE)
@@ -140,9 +140,9 @@ class Concurrency:
                 self._left_at, self._interval_s = -math.inf, 0.0
 
     def wait(self, priority: Priority, wake: Callable[[], None]) -> Ticket | None:
-        """Join the queue after `enter()` has returned `False`.
+        """Add a call to the wait queue. Use this method if `enter()` returned `False`.
 
-        If the queue is full, the newest call with a lower priority is displaced.
+        If the queue is full, the newest call with a lower priority is removed to make room.
 
         Args:
             priority: The priority of the call.
@@ -158,7 +158,7 @@ class Concurrency:
         return ticket
 
     def give_up(self, ticket: Ticket, now: float) -> None:
-        """Remove a cancelled or timed-out call from the queue. If it was already granted a slot, release the slot."""
+        """Remove a cancelled or timed-out call from the queue, or release its slot if it has already acquired one."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
             self._admit()  # calls of a lower priority may have waited behind this one
@@ -171,7 +171,7 @@ class Concurrency:
         return (ahead + 1) * self._interval_s
 
     def _admit(self) -> None:
-        """Assign free slots to waiting calls. This runs after every change, so no call waits while a slot is free."""
+        """Wake queued calls in priority order until the concurrency limit is reached."""
         for priority, queue in zip(Priority, self._queues, strict=True):
             while queue and self.running < self._ceilings[priority]:
                 self.running += 1

@@ -1,4 +1,4 @@
-"""Estimates the duration of a method's next call from its recent calls. The caller passes in the time."""
+"""Estimates how long a call will take, based on recent calls to the same method."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ KEPT = 64
 LEAST = 20
 MAX_AGE_S = 60.0
 _MEASURED_AS_0_S = 1e-9
-"""Substitute for a duration shorter than one clock tick, because 0 means that there is not enough data."""
+"""Tiny positive value that replaces an estimated duration of 0, because 0 is reserved for "not enough data"."""
 
 
 class Durations:

@@ -1,9 +1,9 @@
-"""An adaptive concurrency limit that grows while latency stays near the no-load latency and shrinks otherwise.
+"""An adaptive concurrency limit that increases while latency is low and decreases when latency rises.
 
 The formula is `Gradient2` from Netflix's concurrency-limits: the limit is multiplied by the ratio of no-load latency to
 current latency, plus headroom for a short queue. Netflix uses a long-term average as the no-load latency, which drifts
 upwards under sustained overload. This module measures it by briefly lowering the limit, like brpc's auto limiter and
-TCP BBR. Latency is tracked per method, and the caller passes in the time.
+TCP BBR. Latency is tracked per method.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ MAX_LIMIT = 1000
 WINDOW_S = 0.1
 PROBE_S = 15.0
 MAX_KINDS = 1000
-"""Maximum number of call kinds tracked separately. Additional kinds share one measurement."""
+"""Maximum number of call groups (usually methods) with their own latency statistics. Further groups are combined."""
 TARGET_LAG_S = 0.05
 
 _WINDOW_SAMPLES = 20
@@ -27,21 +27,21 @@ _DROPPED_GRADIENT = 0.8
 _FLOOR_SAMPLES = 100
 _PROBE_SAMPLES = 30
 _SETTLING = 3
-"""Round trips until a new limit takes effect, that is, until queued calls and most slow calls have finished."""
+"""Number of round trips to wait after lowering the concurrency limit, so that queued and slow calls can finish."""
 _FIRST_SETTLING = 5
-"""Round trips before the first measurement. Until then, only fast calls have finished and the mean is too low."""
+"""Number of round trips to wait before first estimating the baseline latency, so that slow calls are included."""
 _MIN_KIND_SAMPLES = 3
-"""Minimum number of samples per kind for a probe to measure its latency."""
+"""Minimum number of calls required to measure the baseline latency of a method."""
 _CHANGED = 0.5
-"""If the limit falls to this fraction of its value after the last probe, the next probe runs early."""
+"""The baseline latency is remeasured early if the concurrency limit drops to this fraction of its earlier value."""
 _SOONEST = 1 / 8
-"""The interval before an early probe, as a fraction of the normal interval."""
+"""Delay before an early measurement of the baseline latency, as a fraction of the normal interval."""
 _PAUSE = 6
-"""The least pause between probes, as a multiple of a probe's length."""
+"""Minimum time between measurements of the baseline latency, as a multiple of the duration of one measurement."""
 _SAME_THROUGHPUT = 0.65
-"""Probe again if half the concurrency still achieved this fraction of the throughput."""
+"""The concurrency limit is considered too high if halving it preserves this fraction of the throughput."""
 _IMPROVED = 0.6
-"""Probe again if latency fell to this fraction of the previous no-load latency."""
+"""The concurrency limit is considered too high if halving it reduces latency to this fraction of the baseline."""
 
 
 class _Latency:
@@ -99,13 +99,13 @@ class Gradient:
     ) -> None:
         if not 1 <= min_limit <= initial_limit <= max_limit:
             raise ValueError(
-                f"min_limit={min_limit!r}, initial_limit={initial_limit!r}, max_limit={max_limit!r}: "
-                "expected 1 <= min_limit <= initial_limit <= max_limit"
+                "expected 1 <= min_limit <= initial_limit <= max_limit, "
+                f"got {min_limit=}, {initial_limit=} and {max_limit=}"
             )
         if not tolerance >= 1 or not target_lag_s > 0 or not probe_s > 0:
             raise ValueError(
-                f"tolerance={tolerance!r} must be at least 1; target_lag_s={target_lag_s!r} and "
-                f"probe_s={probe_s!r} must both be more than 0 seconds"
+                "tolerance must be at least 1, and target_lag_s and probe_s must be positive, "
+                f"got {tolerance=}, {target_lag_s=} and {probe_s=}"
             )
         self.min_limit = min_limit
         self.max_limit = max_limit
@@ -130,11 +130,14 @@ class Gradient:
 
     @property
     def probing(self) -> bool:
-        """Whether the limit is temporarily lowered to measure the no-load latency."""
+        """Whether the concurrency limit is temporarily lowered to measure the server's latency without load."""
         return self._probing
 
     def floor_s(self, kind: str = "") -> float:
-        """Return the latency in seconds of calls in the group `kind` when the server is not loaded, or 0 if unknown."""
+        """Return the estimated latency without load, in seconds, or 0 if it is unknown.
+
+        `kind` selects a group of calls, and is the name that was passed to `sample()`.
+        """
         known = self._kinds.get(kind)
         return 0.0 if known is None else known.floor_s
 
@@ -209,7 +212,7 @@ class Gradient:
     def _update_floor(self, known: _Latency, now: float) -> None:
         """Update the baseline (no-load) latency estimate from the mean latency of recent calls.
 
-        The estimate only increases while calls are running one at a time.
+        The estimate is only raised if there were no concurrent calls, because concurrency inflates latency.
         """
         known.batch += known.count
         known.batch_s += known.total_s

@@ -11,9 +11,9 @@ import math
 
 INTERVAL_S = 0.05
 _SHARE = 0.3
-"""Weight of the newest measurement in the average."""
+"""Weight of the newest sample in the moving average of the event loop lag."""
 _PEAK_DECAY = 0.9
-"""Decay factor applied to the peak after each measurement. About 5% remains after 1.5 seconds."""
+"""Factor by which the peak event loop lag decays after each sample. The peak falls to about 5% in 1.5 seconds."""
 
 
 class LagMeter:
@@ -44,7 +44,7 @@ class LagMeter:
 
     def __init__(self, interval_s: float = INTERVAL_S) -> None:
         if not 0 < interval_s < math.inf:
-            raise ValueError(f"interval_s={interval_s!r} must be more than 0 seconds, and finite")
+            raise ValueError(f"interval_s must be a positive, finite number, got {interval_s!r}")
         self.interval_s = interval_s
         self.lag_s = 0.0
         self.peak_s = 0.0

@@ -1,4 +1,4 @@
-"""Call priorities, which determine the calls that an overloaded server rejects first.
+"""Call priorities. An overloaded server rejects low-priority calls first.
 
 The priority is sent as metadata, and `PropagatePriority` forwards it between services. Based on request criticality in
 Google's "Site Reliability Engineering", chapter 21, "Handling Overload".
@@ -13,7 +13,7 @@ from rpcfw._core.metadata import Metadata, unpack_metadata
 from rpcfw.errors import RpcError
 
 PRIORITY = ":priority"
-"""The name of the metadata entry, whose value is ``critical``, ``normal`` or ``sheddable``."""
+"""The metadata key for a call's priority. The value is ``critical``, ``normal`` or ``sheddable``."""
 
 _NAME = PRIORITY.encode()
 
@@ -28,11 +28,11 @@ class Priority(enum.IntEnum):
     """
 
     CRITICAL = 0
-    """For calls whose failure is immediately visible to users."""
+    """The highest priority, for calls whose failure is immediately visible to users."""
     NORMAL = 1
     """The default priority."""
     SHEDDABLE = 2
-    """For calls that can tolerate occasional failure, such as those from a batch job that retries."""
+    """The lowest priority, for calls that can tolerate occasional failure, such as calls from a batch job."""
 
     @property
     def metadata(self) -> Metadata:

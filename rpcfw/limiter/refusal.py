@@ -1,4 +1,4 @@
-"""The error that all limiters raise when they reject a call, and that `Retry` recognizes."""
+"""Helpers for rate and concurrency limiters, including the retryable error that they raise to reject a call."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A token bucket, which limits the average rate while allowing bursts.
 
-The caller passes in the time. Tokens are counted from the last time the bucket was full, so rounding errors do not
+Tokens are counted from the last time the bucket was full, so rounding errors do not
 accumulate. ITU-T I.371 describes the same limit as the generic cell rate algorithm.
 """
 
@@ -34,10 +34,10 @@ class TokenBucket:
 
     def __init__(self, rate_per_s: float, burst: float | None = None) -> None:
         if not 0 < rate_per_s < math.inf:
-            raise ValueError(f"rate_per_s={rate_per_s!r} must be more than 0 and finite")
+            raise ValueError(f"rate_per_s must be a positive, finite number, got {rate_per_s!r}")
         burst = max(1.0, rate_per_s) if burst is None else burst
         if not 1 <= burst < math.inf:
-            raise ValueError(f"burst={burst!r} must be at least 1 token, and finite")
+            raise ValueError(f"burst must be finite and at least 1, got {burst!r}")
         self.rate_per_s = rate_per_s
         self.burst = burst
         self._full_at = -math.inf

@@ -13,12 +13,12 @@ import asyncio
 import contextvars
 
 _SHARE = 0.1
-"""Weight of the latest iteration in the moving average."""
+"""Weight of the newest sample in the moving average of the processing time per call."""
 _SHORT = 0.5
 _PAUSE_S = 0.001
-"""If no call arrives within this time, the loop has caught up."""
+"""The event loop is no longer considered overloaded if no call arrives for this many seconds."""
 _LEAST_CALLS = 2
-"""An iteration may always last as long as this many average calls."""
+"""A call is never rejected as late if its delay is at most this multiple of the average processing time."""
 
 
 class Turns:
@@ -53,7 +53,7 @@ class Turns:
         self._call_s = 0.0
 
     def enter(self, loop: asyncio.AbstractEventLoop, now: float, tolerance: float = 1.0) -> bool:
-        """Return whether a call may start, or False if it has waited too long on an overloaded event loop.
+        """Return `True` if a call may start, or `False` if it has waited too long on an overloaded event loop.
 
         Args:
             loop: The running event loop.

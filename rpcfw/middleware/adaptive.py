@@ -23,9 +23,9 @@ from rpcfw.limiter.turns import Turns
 _OVERLOAD_CODES = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 """Error codes that indicate overload, in this server or in a downstream service."""
 _LAG_TOLERANCE = (2.0, 1.0, 0.5)
-"""The accepted lag by priority, as a multiple of `max_lag_s`."""
+"""The maximum event loop lag for critical, normal and sheddable calls, as multiples of `max_lag_s`."""
 _TARGET_SHARE, _INTERVAL_SHARE = 0.1, 0.5
-"""The `target_s` and `interval_s` of `Turns`, as fractions of `max_lag_s`."""
+"""The target delay and the observation interval of the overload detector, as fractions of `max_lag_s`."""
 _NORMAL, _UNARY = Priority.NORMAL, CallKind.UNARY
 
 
@@ -75,7 +75,7 @@ class AdaptiveLimit:
         if max_lag_s is not None:
             check_number(max_lag_s, "max_lag_s")
         if max_lag_s is not None and not max_lag_s > 0:
-            raise ValueError(f"max_lag_s={max_lag_s!r} must be more than 0 seconds, or None")
+            raise ValueError(f"max_lag_s must be a positive number or None, got {max_lag_s!r}")
         self._gradient = gradient or Gradient()
         self._slots = Concurrency(self._gradient.limit)
         self._lag = lag if lag is not None else LagMeter()
@@ -146,7 +146,7 @@ class AdaptiveLimit:
         lag_s = self._lag.overdue_s(now)
         return refusal(
             call,
-            f"the event loop is late by {lag_s:.3g} s (max_lag_s={self._max_lag_s:g}); retry later or on another "
+            f"the event loop is lagging by {lag_s:.3g} s (max_lag_s={self._max_lag_s:g}); retry later or on another "
             "server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
         )
 
@@ -162,7 +162,7 @@ class AdaptiveLimit:
         share = f" ({slots.ceiling(priority):,} for {priority.name.lower()} calls)"
         return refusal(
             call,
-            f"{slots.running:,} calls are in progress and the adaptive limit is {slots.limit:,}"
+            f"too many concurrent calls: {slots.running:,} are in progress and the adaptive limit is {slots.limit:,}"
             f"{share if slots.ceiling(priority) < slots.limit else ''}; "
             "retry later or on another server",
         )

@@ -1,4 +1,4 @@
-"""Decides whether, when and on which node `Retry` retries a call."""
+"""The decision logic of the `Retry` middleware: whether to retry a call, how long to wait, and which node to use."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from rpcfw.middleware.repeated_streams import RepeatableSource
 
 _RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 _NOT_RETRIED = "not retried"
-"""Prefix of the explanation that is appended to an error if the caller can fix the cause."""
+"""Prefix of the message that explains why a failed call was not retried."""
 _MIN_DEADLINE_RETRY_S = 0.1
-"""Minimum delay between retries when only the deadline limits them."""
+"""Minimum delay in seconds between retries of a call that is retried until its deadline."""
 _MAX_REDIRECTS = 5
 _STREAM_CONSUMED = "the request stream has already been read"
 
@@ -125,9 +125,7 @@ class Attempts:
             elif self._call.deadline - now <= wait_s:
                 why_not = "not enough time remains before the deadline"
             elif not rules.budget.withdraw(now):
-                why_not = (
-                    "the retry budget is used up because too many recent calls failed; see Retry(budget=...)"
-                )
+                why_not = "the retry budget is exhausted because too many recent calls failed; see Retry(budget=...)"
                 _explain(error, why_not, unless=_NOT_RETRIED)
         if why_not:
             self._note(now, f"{_NOT_RETRIED}: {why_not}")
@@ -136,9 +134,9 @@ class Attempts:
             return None
         self._paid = True
         self._number += 1
-        when = f"in {wait_s:.2f} s" if wait_s else "at once"
-        of = f" of {self._last}" if self._number <= self._last else ", until the deadline,"
-        self._note(now, f"attempt {self._number}{of} {when}, since {error.code.name}: {error.message}")
+        when = f"in {wait_s:.2f} s" if wait_s else "immediately"
+        of = f" of {self._last}" if self._number <= self._last else " (retrying until the deadline)"
+        self._note(now, f"attempt {self._number}{of} {when}, after {error.code.name}: {error.message}")
         self._prefer_another_node(error)
         return wait_s
 
@@ -160,17 +158,20 @@ class Attempts:
             return "the call already waited for an available node"
         if error.executed is False:
             is_local = error.code is Code.RESOURCE_EXHAUSTED and error.origin is Origin.LOCAL
-            return "the client would reject it again" if is_local and not _retry_after_s(error) else ""
+            return "the client would reject the call again" if is_local and not _retry_after_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
             return "the call ran on the server and failed"
         if method.idempotent or self._is_deduplicated(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:
-            why = f"{method.path} is not idempotent and may have run; declare it @rpcfw.idempotent if it may run twice"
+            why = (
+                f"{method.path} is not idempotent and may have run; "
+                "add @rpcfw.idempotent if the method is safe to run twice"
+            )
             _explain(error, why, unless="@rpcfw.idempotent")
         elif error.executed is None:
             fix = "middleware=[IdempotencyCache()]"
-            why = f"the call may have run and the server does not deduplicate calls; configure it with {fix}"
+            why = f"the call may have run and the server does not deduplicate calls; configure the server with {fix}"
             _explain(error, why, unless=fix)
         else:
             why = "the call ran on the server and failed"
@@ -179,7 +180,7 @@ class Attempts:
     def _retries_until_deadline(self, error: RpcError) -> bool:
         """Return whether the call should be retried until its deadline, regardless of the attempt limit.
 
-        This is the case when only the original server knows the call's outcome.
+        This applies to non-idempotent calls that may already have run on a server that deduplicates retries.
         """
         call = self._call
         if self._last == 1 or call.deadline == math.inf or call.method.idempotent:
@@ -187,9 +188,9 @@ class Attempts:
         return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
 
     def _is_deduplicated(self, error: RpcError) -> bool:
-        """Return whether the server can recognize a retry by its idempotency key, and so will not run it twice.
+        """Return whether the server deduplicates retries of this call by its idempotency key.
 
-        If it can, all further attempts are routed to that server.
+        If so, all further attempts are routed to that server.
         """
         call = self._call
         if error.executed is not None or call.method.kind is not CallKind.UNARY:
@@ -246,7 +247,7 @@ class Attempts:
         self._mark_tried(error)
 
     def _use_route(self, route: CallRoute, redirects: int) -> None:
-        """Replace the `CallRoute` that selects the call's server, keeping its log and the nodes already tried."""
+        """Replace the call's routing state, preserving the diagnostic notes and the list of nodes already tried."""
         before, route.redirects = self._call.route, redirects
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every
@@ -267,7 +268,7 @@ class Attempts:
 
 
 def _explain(error: RpcError, why: str, *, unless: str) -> None:
-    """Append the reason for not retrying to the error message, unless it is already there."""
+    """Append the reason why the call was not retried to the error message, unless the message already has it."""
     if unless not in error.message:
         error.message += f" ({_NOT_RETRIED}: {why})"
 

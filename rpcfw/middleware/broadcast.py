@@ -43,7 +43,7 @@ class Broadcast:
         for name in methods:
             check_text(name, "methods", 'Broadcast("shop.Cache.clear")')
         if result not in ("first", "all"):
-            raise ValueError(f'result={result!r} must be "first" or "all"')
+            raise ValueError(f'result must be "first" or "all", got {result!r}')
         self._methods = frozenset(name.replace("/", ".") for name in methods)
         self._all = result == "all"
 
@@ -64,7 +64,7 @@ class Broadcast:
             if given is not None:
                 failed = sum(isinstance(outcome, BaseException) for _, outcome in outcomes)
                 now = asyncio.get_running_loop().time()
-                given.note(now, "broadcast", f"{len(outcomes)} nodes, {failed} of them failed")
+                given.note(now, "broadcast", f"sent to {len(outcomes)} nodes, {failed} failed")
             try:
                 return _combine(call, outcomes, as_dict=self._all)
             finally:

@@ -47,11 +47,13 @@ class Bulkhead:
         if shares is not None:
             check_mapping(shares, "shares", '{"shop.Reports": 0.1}')
         if max_running < 1:
-            raise ValueError(f"max_running={max_running!r} must be at least 1 call")
+            raise ValueError(f"max_running must be at least 1, got {max_running!r}")
         for name, value in {"share": share, **(shares or {})}.items():
             check_number(value, name)
             if not 0 < value <= 1:
-                raise ValueError(f"{name}: {value!r} must be greater than 0 and at most 1")
+                raise ValueError(
+                    f"the fraction for {name!r} must be greater than 0 and at most 1, got {value!r}"
+                )
         self._max_running = max_running
         self._share = share
         self._shares = dict(shares or {})
@@ -76,8 +78,9 @@ class Bulkhead:
             if not slots.enter(priority):
                 raise refusal(
                     call,
-                    f"{slots.running:,} calls to {service} are in progress, and its share of {self._max_running:,} is "
-                    f"{slots.limit:,}; retry later or on another server, or increase its share",
+                    f"too many concurrent calls to {service}: {slots.running:,} are in progress and the service "
+                    f"may use {slots.limit:,} of {self._max_running:,} slots; retry later or on another server, "
+                    "or increase the service's share in Bulkhead",
                 )
             try:
                 result = await handler(call)

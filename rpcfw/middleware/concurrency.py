@@ -47,9 +47,9 @@ class ConcurrencyLimit:
         check_number(queue, "queue")
         check_number(max_wait_s, "max_wait_s")
         if max_running < 1:
-            raise ValueError(f"max_running={max_running!r} must be at least 1 call")
+            raise ValueError(f"max_running must be at least 1, got {max_running!r}")
         if not max_wait_s > 0:
-            raise ValueError(f"max_wait_s={max_wait_s!r} must be more than 0 seconds")
+            raise ValueError(f"max_wait_s must be a positive number, got {max_wait_s!r}")
         self._slots = Concurrency(max_running, queue)
         self._max_wait_s = max_wait_s
 
@@ -91,7 +91,7 @@ class ConcurrencyLimit:
         self._slots.leave(now)
 
     async def _wait(self, call: Call, priority: Priority) -> None:
-        """Wait for a free slot, or raise `RpcError` if none becomes available in time."""
+        """Wait until the concurrency limit allows the call to run. Raise `RpcError` if the call is rejected."""
         slots, loop = self._slots, asyncio.get_running_loop()
         now = loop.time()
         longest_s = min(self._max_wait_s, (call.deadline - now) * _WAITED_SHARE)
@@ -117,10 +117,12 @@ class ConcurrencyLimit:
             timer.cancel()
         if ticket.granted is None:
             slots.give_up(ticket, loop.time())
-            raise self._refusal(call, priority, expected_s, f"this call has waited for {longest_s:.3g} s")
+            raise self._refusal(
+                call, priority, expected_s, f"the call timed out after {longest_s:.3g} s in the queue"
+            )
         if not ticket.granted:
             raise self._refusal(
-                call, priority, expected_s, "a call with a higher priority took its place in the queue"
+                call, priority, expected_s, "the call was evicted from the queue by a higher-priority call"
             )
 
     def _refusal(self, call: Call, priority: Priority, expected_s: float, why: str = "") -> RpcError:

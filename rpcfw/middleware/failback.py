@@ -1,4 +1,4 @@
-"""Retries failed calls that return no result, such as notifications, in the background.
+"""Background retries for failed calls that have no return value, such as notifications.
 
 The caller continues as soon as the call is queued. The queue is bounded and kept in memory, so calls that must survive
 a restart need persistent storage instead. Based on Dubbo's failback cluster strategy.
@@ -65,7 +65,10 @@ class Failback:
         check_number(every_s, "every_s")
         check_number(max_queued, "max_queued")
         if attempts < 1 or not every_s > 0 or max_queued < 1:
-            raise ValueError(f"{attempts=}, {every_s=} and {max_queued=} must be more than 0")
+            raise ValueError(
+                "attempts, every_s and max_queued must be positive, "
+                f"got {attempts=}, {every_s=} and {max_queued=}"
+            )
         self.delivered = 0
         self.lost = 0
         self._attempts = attempts
@@ -89,7 +92,7 @@ class Failback:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-            logger.warning("closed with %d undelivered calls: %s", len(left), _paths(left))
+            logger.warning("Failback was closed with %d undelivered calls: %s", len(left), _paths(left))
         self.lost += len(left)
         return left
 
@@ -165,9 +168,7 @@ class Failback:
     def _note(self, call: Call, error: RpcError) -> None:
         if call.route is not None:
             now, why = asyncio.get_running_loop().time(), f"{error.code.name}: {error.message}"
-            call.route.note(
-                now, "failback", f"queued, the first delivery in {self._every_s:g} s, since {why}"
-            )
+            call.route.note(now, "failback", f"queued for retry in {self._every_s:g} s, after {why}")
 
 
 def _is_safe(call: Call, error: RpcError) -> bool:
@@ -178,4 +179,4 @@ def _paths(calls: list[Call]) -> str:
     counts: dict[str, int] = {}
     for call in calls:
         counts[call.method.path] = counts.get(call.method.path, 0) + 1
-    return ", ".join(f"{count} of {path}" for path, count in counts.items())
+    return ", ".join(f"{count} to {path}" for path, count in counts.items())

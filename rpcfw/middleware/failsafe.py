@@ -71,7 +71,11 @@ class Failsafe:
         self._unlogged += 1
         if now < self._logged_at + _LOG_INTERVAL_S:
             return
-        others = f" (and {self._unlogged - 1} more since the last such warning)" if self._unlogged > 1 else ""
+        others = (
+            f" (and {self._unlogged - 1} more failures since the previous warning)"
+            if self._unlogged > 1
+            else ""
+        )
         logger.warning("%s failed and the error was suppressed: %s%s", call.method.path, error, others)
         self._logged_at, self._unlogged = now, 0
 

@@ -51,7 +51,7 @@ class Fallback:
     ) -> None:
         check_mapping(answers, "answers", 'Fallback({"shop.Orders.get": from_cache})')
         if isinstance(codes, Code):
-            raise TypeError(f"codes={codes!r} is not a list: write codes=[Code.{codes.name}]")
+            raise TypeError(f"codes must be a list, got {codes!r}; use codes=[Code.{codes.name}] instead")
         if when is not None:
             check_function(when, "when", "a call and its error", "a function that returns True or False")
         self._answers = {name.replace("/", "."): answer for name, answer in answers.items()}
@@ -74,9 +74,9 @@ class Fallback:
                 except RpcError as error:
                     if not self._applies(call, error):
                         raise
-                    _note(call, f"answered by {_name(answer)}, since {error.code.name}: {error.message}")
+                    _note(call, f"called {_name(answer)} after {error.code.name}: {error.message}")
                     return await _call_fallback(answer, call)
-            _note(call, f"answered by {_name(answer)}, as always")
+            _note(call, f"called {_name(answer)} because force=True")
             return await _call_fallback(answer, call)
 
         return fall_back
@@ -91,8 +91,8 @@ class Fallback:
             answer = getattr(whole, method.attribute, None) if whole is not None else None
         if answer is not None and not callable(answer):
             raise TypeError(
-                f"the fallback of {method.path} is {answer!r}; pass a function, or use Failsafe "
-                "to return a fixed value"
+                f"the fallback for {method.path} must be callable, got {answer!r}; "
+                "use Failsafe to return a fixed value"
             )
         found: Callable[..., Any] | None = answer
         return found

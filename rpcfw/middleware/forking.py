@@ -35,7 +35,7 @@ class Forking:
     def __init__(self, forks: int = 2, *, only_idempotent: bool = True) -> None:
         check_number(forks, "forks")
         if forks < 2:
-            raise ValueError(f"forks={forks} must be at least 2")
+            raise ValueError(f"forks must be at least 2, got {forks}")
         self._forks = forks
         self._only_idempotent = only_idempotent
         self._ending: set[asyncio.Task[Any]] = set()

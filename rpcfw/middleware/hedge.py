@@ -31,15 +31,15 @@ _FAILURES = frozenset(
         Code.DATA_LOSS,
     }
 )
-"""Error codes that indicate a node failure. Any other code would be the same on every node."""
+"""Error codes that indicate a problem with one node, so that the call may still succeed on another node."""
 _LATENCIES = 128
 _MIN_DELAY_S = 0.001
-"""Minimum hedging delay. Faster calls are not worth hedging."""
+"""Minimum delay in seconds before a slow call is also sent to another node."""
 _MAX_METHODS = 1024
 _LATE_S = 0.05
-"""If the timer fires this late, the process was paused and there may be unread replies."""
+"""The process is assumed to have been paused if the hedging timer fires more than this many seconds late."""
 _READING_S = 0.02
-"""Time allowed after a pause for reading pending replies before any call is hedged."""
+"""Seconds to wait after the process was paused, so that pending replies are read before more attempts are sent."""
 
 
 class Hedge:
@@ -83,11 +83,13 @@ class Hedge:
         if budget is not None:
             check_instance(budget, "budget", RetryBudget, "RetryBudget()")
         if after_s is not None and not after_s >= 0:
-            raise ValueError(f"after_s={after_s!r} must be 0 or more seconds")
+            raise ValueError(f"after_s must be a non-negative number, got {after_s!r}")
         if percentile is not None and not 0 < percentile < 1:
-            raise ValueError(f"percentile={percentile!r} must be above 0 and below 1, such as 0.95")
+            raise ValueError(
+                f"percentile must be greater than 0 and less than 1 (for example 0.95), got {percentile!r}"
+            )
         if max_hedges < 1:
-            raise ValueError(f"max_hedges={max_hedges} must be at least 1")
+            raise ValueError(f"max_hedges must be at least 1, got {max_hedges}")
         self.budget = budget or RetryBudget()
         self._deposits = budget is None
         self._after_s = after_s
@@ -98,7 +100,7 @@ class Hedge:
         self._ending: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler so that slow calls are hedged."""
+        """Wrap a handler so that slow calls are also sent to another node."""
 
         @functools.wraps(handler)  # lets `Retry` inspect the wrapped handler
         async def hedge(call: Call) -> Any:
@@ -106,7 +108,9 @@ class Hedge:
             if not method.idempotent or method.kind is not CallKind.UNARY or method.oneway:
                 if route is not None:
                     why = (
-                        "it is not declared idempotent" if not method.idempotent else "it is not a unary call"
+                        "the method is not idempotent"
+                        if not method.idempotent
+                        else "the call is streaming or one-way"
                     )
                     route.note(asyncio.get_running_loop().time(), "hedge", f"not hedged: {why}")
                 return await handler(call)
@@ -131,7 +135,10 @@ class Hedge:
         return hedge
 
     def delay_s(self, method: MethodSpec) -> float:
-        """Return the hedging delay for a method in seconds, or `math.inf` if there are too few measurements."""
+        """Return how many seconds to wait for a reply before sending another attempt of a call to `method`.
+
+        Returns `math.inf` if `after_s` is not set and too few calls have been measured.
+        """
         if self._percentile is not None:
             latencies = self._latencies.get(method)
             if latencies is not None and latencies.quantile_s:
@@ -174,12 +181,12 @@ class _HedgedCall(Race):
         super().close()
 
     def start_next(self, now: float) -> None:
-        """Send another attempt of the slow call, unless the retry budget is used up."""
+        """Send another attempt of the slow call, unless the retry budget is exhausted."""
         if not self._hedge.budget.withdraw(now):
-            self._note(now, "no second attempt: the budget is used up")
+            self._note(now, "not hedged: the retry budget is exhausted")
             return
         self._left -= 1
-        self._note(now, f"no answer for {self._delay_s:.3f} s: another attempt")
+        self._note(now, f"no reply after {self._delay_s:.3f} s; sending another attempt")
         self.add_attempt()
         if self._left:
             self._hedge._timer.add(self, now + self._delay_s)
@@ -199,7 +206,7 @@ class _HedgedCall(Race):
 
 
 class _HedgeTimer:
-    """A single timer shared by all calls that are waiting to be hedged."""
+    """A single timer that starts the additional attempts of all slow calls for the `Hedge` middleware."""
 
     __slots__ = ("_dues", "_is_reading", "_loop", "_next")
 

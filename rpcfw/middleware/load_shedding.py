@@ -39,7 +39,7 @@ class LoadShedding:
     """
 
     def __call__(self, handler: Handler) -> Handler:
-        """Wrap a handler. Each wrapped handler keeps separate measurements."""
+        """Wrap a handler with load shedding. Call durations are measured separately for each wrapped handler."""
         expectations: dict[str, _Expectation] = {}
 
         async def shed(call: Call) -> Any:
@@ -56,8 +56,8 @@ class LoadShedding:
             if probe and not expectation.allows_probe(began_at):
                 raise refusal(
                     call,
-                    f"{max(0.0, remaining_s):.3g} s remain until the deadline, but the median duration is "
-                    f"{expected_s:.3g} s; increase the timeout or try another server",
+                    f"only {max(0.0, remaining_s):.3g} s remain until the deadline, but the method's median "
+                    f"duration is {expected_s:.3g} s; increase the timeout or try another server",
                 )
             try:
                 result = await handler(call)
@@ -75,11 +75,11 @@ class LoadShedding:
         return shed
 
 
-Shed = LoadShedding  # the older name
+Shed = LoadShedding  # alias for backwards compatibility
 
 
 class _Expectation:
-    """Tracks a method's recent call durations, and when to next admit a call to test whether it has become faster."""
+    """The load shedding state of one method, including its recent call durations."""
 
     __slots__ = ("_passed_at", "_refused", "durations")
 

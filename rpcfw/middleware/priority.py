@@ -36,4 +36,4 @@ class PropagatePriority:
         return propagating(handler, [PRIORITY], default)
 
 
-CarryPriority = PropagatePriority  # the older name
+CarryPriority = PropagatePriority  # alias for backwards compatibility

@@ -49,16 +49,16 @@ class Propagate:
             check_text(name, "names", 'Propagate("user", "tenant")')
             if not name or name != name.lower():
                 raise ValueError(
-                    f"names: {name!r} must be a non-empty, lowercase metadata name"
+                    f"metadata name must be a non-empty lowercase string, got {name!r}"
                     + (f"; use {name.lower()!r} instead" if name else "")
                 )
             if name.startswith(":"):
                 fix = "; use PropagatePriority()" if name == ":priority" else ""
-                raise ValueError(f"names: {name!r} is reserved by rpcfw and cannot be propagated{fix}")
+                raise ValueError(f"metadata name {name!r} is reserved by rpcfw and cannot be propagated{fix}")
             if name == ON_BEHALF_OF:
                 raise ValueError(
-                    f"names: propagating {name!r} would let unauthenticated callers impersonate any user; "
-                    "use rpcfw.auth.OnBehalf(), which sends the authenticated user"
+                    f"cannot propagate {name!r} because unauthenticated callers could impersonate any user; "
+                    "use rpcfw.auth.OnBehalf() to forward the authenticated user"
                 )
         self._names = frozenset(names)
 

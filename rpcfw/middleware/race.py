@@ -18,7 +18,7 @@ Metadata = dict[str, str | bytes]
 
 
 class Race:
-    """Runs several attempts of one call concurrently, and uses the first result or final error.
+    """Runs several attempts of one call concurrently, and uses the first result or non-retryable error.
 
     The first attempt runs in the caller's task, and each additional attempt runs in its own task. If an additional
     attempt wins, the caller's task is cancelled and then uncancelled, as `asyncio.timeout` does.
@@ -69,7 +69,7 @@ class Race:
         task.add_done_callback(self._ending.discard)
 
     async def run(self) -> Any:
-        """Send the first attempt, then return the result or raise the error of whichever attempt ends the call."""
+        """Send the first attempt, then return the result (or raise the error) of the attempt that wins the race."""
         try:
             result = await self.handler(self.call)
         except BaseException as error:
@@ -98,10 +98,10 @@ class Race:
         self.won = self._answer = None  # break the reference cycle through the errors' tracebacks
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
-        """Called when one attempt fails with an error that is not final. Subclasses may override this."""
+        """Handle a failed attempt while other attempts may still succeed. The default implementation does nothing."""
 
     async def _wait_for_others(self, error: Exception) -> bool:
-        """Wait for the other attempts after the first fails, and return whether one got a result or final error."""
+        """Wait for the remaining attempts after the first has failed. Return whether any of them completed the call."""
         if not self.running and self._answer is None:
             return False
         if isinstance(error, RpcError):

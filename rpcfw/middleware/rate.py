@@ -49,7 +49,7 @@ class RateLimit:
             check_function(key, "key", "a call", "per_caller")
         check_number(max_keys, "max_keys")
         if max_keys < 1:
-            raise ValueError(f"max_keys={max_keys!r} must be at least 1 key")
+            raise ValueError(f"max_keys must be at least 1, got {max_keys!r}")
         self._all = TokenBucket(rate_per_s, burst)
         self._key = key
         self._max_keys = max_keys

@@ -26,7 +26,7 @@ class MoreAttempts(Protocol):
 
 
 class RepeatedReply:
-    """An async iterator over the batches of a streaming reply. Retries the call if it fails before the first batch."""
+    """An async iterator over a streaming reply that retries the call if it fails before any items arrive."""
 
     __slots__ = ("_attempts", "_batches", "_call", "_delivered", "_handler", "_items", "cancel_safe")
 
@@ -71,7 +71,7 @@ class RepeatedReply:
 
 
 class RepeatableSource:
-    """A request stream that can be resent as long as iteration has not started."""
+    """A wrapper that records whether a request stream has been read, to determine if the call can be retried."""
 
     def __init__(self, items: AsyncIterable[Any]) -> None:
         self._items = items

@@ -27,9 +27,9 @@ from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 
 _UNARY = CallKind.UNARY
 _GIVES_KEYS = "gives_keys"
-"""The attribute that marks handlers created by `IdempotencyKeys`."""
+"""Name of the attribute that identifies handlers created by the `IdempotencyKeys` middleware."""
 _DEPOSIT_BATCH = 32
-"""Number of calls per budget deposit. Reading the clock for every call would be too slow."""
+"""The retry budget is updated once per this many calls, to avoid reading the clock on every call."""
 _stacked: ContextVar[list[Retry] | None] = ContextVar("rpcfw_stacked", default=None)
 
 
@@ -90,7 +90,9 @@ class Retry:
     ) -> None:
         for name, number in {"attempts": attempts, **(per_method or {})}.items():
             if number < 1:
-                raise ValueError(f"{name}={number} must be at least 1, because it includes the first attempt")
+                raise ValueError(
+                    f"{name} must be at least 1 (the first attempt is included in the count), got {number}"
+                )
         self.budget = budget or RetryBudget()
         named = {name.replace("/", "."): number for name, number in (per_method or {}).items()}
         self._rules = RetryRules(attempts, named, self.budget, first_wait_s, max_wait_s, rng or new_rng())

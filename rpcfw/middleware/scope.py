@@ -1,4 +1,4 @@
-"""Restricts middleware to one interface, to some of its methods, or to methods with a marker."""
+"""The `only_for()` function, which applies middleware to selected services or methods only."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ def only_for(what: type, *middleware: Middleware, methods: Sequence[str] = ()) -
     """
     if not isinstance(what, type):
         raise TypeError(
-            f"only_for({shown(what)}, ...) requires an interface: write only_for(Orders, ...), with the class first"
+            f"the first argument of only_for() must be an interface or marker class, got {shown(what)}"
         )
     if not middleware:
         raise TypeError(
-            f"only_for({what.__name__}) has no middleware: write only_for({what.__name__}, audit)"
+            f"only_for() requires at least one middleware, as in only_for({what.__name__}, my_middleware)"
         )
     check_middleware(middleware, "only_for")
     chosen = _marked(what, methods) if issubclass(what, Marker) else _named(what, methods)
@@ -73,20 +73,20 @@ class _Scoped:
 def _marked(kind: type[Marker], methods: Sequence[str]) -> Callable[[MethodSpec], bool]:
     if methods:
         raise TypeError(
-            f"methods={methods!r}: {kind.__name__} is a marker and cannot be combined with method names"
+            f"cannot use methods={methods!r} with the marker class {kind.__name__}; pass an interface or omit methods"
         )
     return lambda method: method.marker(kind) is not None
 
 
 def _named(interface: type, methods: Sequence[str]) -> Callable[[MethodSpec], bool]:
     if isinstance(methods, str):
-        raise TypeError(f"methods={methods!r} is not a list: write methods=[{methods!r}]")
+        raise TypeError(f"methods must be a list of names, got a string; use methods=[{methods!r}] instead")
     specs = specs_of(interface)
     paths = {method.attribute: method.path for spec in reversed(specs) for method in spec.methods.values()}
     for name in methods:
         if name not in paths:
             raise ValueError(
-                f"methods: {interface.__name__} has no method {name!r}; it has {', '.join(paths)}"
+                f"{interface.__name__} has no method {name!r}; available methods: {', '.join(paths)}"
             )
     wanted = frozenset(paths[name] for name in methods or paths)
 

@@ -1,6 +1,7 @@
-"""A cache for values that a router derives from a sequence of nodes.
+"""A cache for values that a router computes from a list of nodes.
 
-Balancers cache by sequence identity, so a router must return the same object for the same nodes.
+Load balancers use the identity of a node list as a cache key, so a router must return the same list object as long as
+the nodes do not change.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from rpcfw.balancer.policy import Node
 
 
 class ToLeader:
-    """A router that sends a service's calls to the target of its most recent `Redirect`.
+    """A router that sends all calls to a service's leader, which is the target of the most recent `Redirect`.
 
     That node is used until it fails or is removed. Without this router, a redirect applies to only one call, and the
     next call may go to any node.

@@ -21,5 +21,5 @@ class Router(Protocol):
     """
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
-        """Return the nodes that are eligible for the call, which may be none. Must not modify `nodes`."""
+        """Return the nodes that may receive the call. The result can be empty. Do not modify `nodes`."""
         ...

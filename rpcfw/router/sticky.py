@@ -42,7 +42,7 @@ class Sticky:
         check_function(key, "key", "a call", 'by_metadata("session")')
         check_number(max_keys, "max_keys")
         if max_keys < 1:
-            raise ValueError(f"max_keys={max_keys!r} must be at least 1")
+            raise ValueError(f"max_keys must be at least 1, got {max_keys!r}")
         self._key = key
         self._max_keys = max_keys
         self._random = (rng or new_rng()).random

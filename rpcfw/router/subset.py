@@ -28,7 +28,7 @@ def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:
         ValueError: If `size` is less than 1.
     """
     if size < 1:
-        raise ValueError(f"size={size!r} must be at least 1")
+        raise ValueError(f"size must be at least 1, got {size!r}")
     unique = list(dict.fromkeys(addresses))
     if len(unique) <= size:
         return unique
@@ -62,9 +62,11 @@ class Subset:
         check_text(client_id, "client_id", 'Subset("client-7")')
         check_number(size, "size")
         if not client_id:
-            raise ValueError("Subset needs a client_id that is unique to this client")
+            raise ValueError(
+                "client_id must not be empty; pass a string that uniquely identifies this client"
+            )
         if size < 1:
-            raise ValueError(f"size={size!r} must be at least 1")
+            raise ValueError(f"size must be at least 1, got {size!r}")
         self._client_id = client_id
         self._size = size
         self._chosen = Derived(self._choose)

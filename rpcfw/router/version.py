@@ -41,9 +41,9 @@ class ByVersion:
         if metadata is not None:
             check_text(metadata, "metadata", '"x-version"')
         if metadata is not None and (not metadata or metadata != metadata.lower()):
-            raise ValueError(f"metadata={metadata!r}: metadata names must be non-empty and lower-case")
+            raise ValueError(f"metadata name must be a non-empty lowercase string, got {metadata!r}")
         if not version and metadata is None:
-            raise ValueError('ByVersion() would match every node: pass a version, such as "2"')
+            raise ValueError('ByVersion() requires a version or a metadata name, as in ByVersion("2")')
         self._version = version
         self._metadata = metadata
         self._by_version = Derived(_by_prefix)
@@ -88,10 +88,12 @@ class Canary:
         for version, share in shares.items():
             check_number(share, f"Canary: the share of {version!r}")
             if not 0 <= share <= 1:
-                raise ValueError(f"Canary: the share of {version!r} is {share!r}; it must be from 0 to 1")
+                raise ValueError(
+                    f"the traffic share of version {version!r} must be between 0 and 1, got {share!r}"
+                )
         if not shares or sum(shares.values()) > 1 + 1e-9:
             raise ValueError(
-                f"Canary: the shares {dict(shares)!r} must not be empty and must add up to at most 1"
+                f"shares must be a non-empty mapping whose values add up to at most 1, got {dict(shares)!r}"
             )
         self._shares = dict(shares)
         self._key = key
@@ -109,10 +111,10 @@ class Canary:
                 if version in by_version:
                     return by_version[version]
                 if call.route is not None:
-                    _note(call.route, f"it should go to version {version}, which no node has")
+                    _note(call.route, f"selected version {version}, but no node runs that version")
                 break
         if call.route is not None and None not in by_version:
-            _note(call.route, "no node has another version, so any node may take it")
+            _note(call.route, "all nodes run a canary version, so the call may go to any node")
         return by_version.get(None, nodes)
 
     def _group(self, nodes: Sequence[Node]) -> Mapping[str | None, Sequence[Node]]:
@@ -138,5 +140,5 @@ def _by_prefix(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
 
 
 def _unit(key: bytes) -> float:
-    """Hash a call's routing key to a number from 0 to 1, which decides the service version that it is sent to."""
+    """Hash a routing key to a number between 0 and 1."""
     return int.from_bytes(blake2b(key, digest_size=8, person=b"canary").digest(), "little") / 2**64

@@ -38,11 +38,11 @@ class PreferZone:
         check_number(min_nodes, "min_nodes")
         check_number(min_share, "min_share")
         if not zone:
-            raise ValueError("PreferZone needs the name of the zone that this client is in")
+            raise ValueError("zone must not be empty; pass the name of the zone that this client runs in")
         if min_nodes < 1:
-            raise ValueError(f"min_nodes={min_nodes!r} must be at least 1")
+            raise ValueError(f"min_nodes must be at least 1, got {min_nodes!r}")
         if not 0 <= min_share <= 1:
-            raise ValueError(f"min_share={min_share!r} must be from 0 to 1")
+            raise ValueError(f"min_share must be between 0 and 1, got {min_share!r}")
         self._zone = zone
         self._label = label
         self._min_nodes = min_nodes
@@ -64,6 +64,6 @@ class PreferZone:
         even = len(serving) / max(1, len(zones))
         enough = len(near) >= self._min_nodes and len(near) >= self._min_share * even
         if not enough:
-            few = f"{len(near)} of {len(serving)} nodes are in {self._zone!r}"
-            return nodes, f"PreferZone: {few}, too few for its calls, so any node may take it"
+            few = f"only {len(near)} of {len(serving)} nodes are in zone {self._zone!r}"
+            return nodes, f"PreferZone: {few}, so the call may go to any zone"
         return (near if len(near) < len(nodes) else nodes), ""

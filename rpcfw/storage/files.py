@@ -28,7 +28,7 @@ class FileStorage(SteppedStorage):
         directory: The directory to use. It is created if it does not exist.
 
     Raises:
-        BlockingIOError: Another storage has locked the directory. Sharing it would corrupt both journals.
+        BlockingIOError: The directory is locked by another `FileStorage`. The lock prevents data corruption.
         NotADirectoryError: The path exists and is not a directory.
 
     Example:
@@ -117,7 +117,7 @@ class _Directory:
             os.close(self._lock)
             raise BlockingIOError(
                 errno.EWOULDBLOCK,
-                "another storage, possibly in another process, is using this directory",
+                "the directory is locked by another storage instance, possibly in another process",
                 str(path),
             ) from None
 

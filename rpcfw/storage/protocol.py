@@ -42,7 +42,7 @@ class Storage(Protocol):
         """Flush appended data to disk so that it survives a crash.
 
         If this method raises an error, the data appended since the last sync may be lost, even if a later sync
-        succeeds. Either rewrite the file with `replace`, or stop.
+        succeeds. In that case, rewrite the file with `replace` or stop using it.
         """
         ...
 
@@ -51,5 +51,5 @@ class Storage(Protocol):
         ...
 
     async def remove(self, name: str) -> None:
-        """Remove a file. Once this returns, the removal survives a crash."""
+        """Delete a file and flush the deletion to disk."""
         ...

@@ -37,7 +37,7 @@ class Files(Protocol):
         ...
 
     def append(self, name: str, data: bytes) -> None:
-        """Append to a file, which is created if it is missing."""
+        """Append data to a file, creating the file if it does not exist."""
         ...
 
     def sync(self, name: str) -> None:
@@ -94,7 +94,7 @@ class SteppedStorage:
         await self._perform(self._replace(_checked(name), data))
 
     async def remove(self, name: str) -> None:
-        """Remove a file. Once this returns, the removal survives a crash."""
+        """Delete a file and flush the deletion to disk."""
         await self._perform(self._remove(_checked(name)))
 
     # ----------------------------------------------------------------------------------------------- the steps
@@ -151,6 +151,7 @@ class SteppedStorage:
 def _checked(name: str) -> str:
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{name!r} is not a valid file name: use up to 200 letters, digits and `._-`, with no leading dot"
+            f"{name!r} is not a valid file name; use at most 200 letters, digits, dots, underscores "
+            "or hyphens, and do not start with a dot"
         )
     return name

@@ -54,4 +54,6 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != library:
             raise
-        raise ImportError(f"{name} needs {library}: {how}", name=library) from error
+        raise ImportError(
+            f"{name} requires the {library} package; install it with: {how}", name=library
+        ) from error

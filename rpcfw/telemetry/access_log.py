@@ -64,9 +64,13 @@ class AccessLog(Observer):
     ) -> None:
         check_number(sample_ratio, "sample_ratio")
         if not 0 <= sample_ratio <= 1:
-            raise ValueError(f"sample_ratio={sample_ratio!r} must be from 0 (errors only) to 1 (all calls)")
+            raise ValueError(
+                f"sample_ratio must be between 0 (log errors only) and 1 (log all calls), got {sample_ratio!r}"
+            )
         if isinstance(metadata, str):
-            raise TypeError(f"metadata={metadata!r} must be a list of names: write metadata=[{metadata!r}]")
+            raise TypeError(
+                f"metadata must be a list of names, got a string; use metadata=[{metadata!r}] instead"
+            )
         self.sides = sides
         self._logger = logging.getLogger(logger) if isinstance(logger, str) else logger
         self._sample_ratio = sample_ratio
@@ -88,9 +92,9 @@ class AccessLog(Observer):
         return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
 
     def skips(self) -> bool:
-        """Return whether sampling excludes the current incoming call from the access log, unless the call fails.
+        """Make the sampling decision for the current incoming call, and return `True` if it is not sampled.
 
-        This method must be called in the handler's context.
+        A call that is not sampled is only logged if it fails. This method must be called in the handler's context.
         """
         _access_log.set(self)
         return self._random() >= self._sample_ratio
@@ -195,11 +199,11 @@ class _Sampled(Observer):
         return call if self._log.skips() else None
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return whether sampling excludes an incoming call, so that it is only reported if it fails."""
+        """Return `True` if an incoming call is not sampled and should only be logged on failure."""
         return self._log.skips()
 
     def begin(self, seen: ObservedCall) -> Any:
-        """Return the ID of a call that is starting or is about to be reported as failed."""
+        """Return the ID that identifies the call in the access log."""
         return self._log.call_id(seen.call)
 
     def end(self, seen: ObservedCall, token: Any) -> None:

@@ -21,8 +21,8 @@ MAX_METHODS = 10_000
 """Safety limit on the number of methods tracked. Additional methods are counted as `OTHER`."""
 
 _TRAFFIC = (  # bytes are only counted on servers, to keep clients fast
-    ("request", "By", "Bytes of encoded arguments, streams included."),
-    ("reply", "By", "Bytes of encoded results, streams included."),
+    ("request", "By", "Total size of serialized arguments, including stream items."),
+    ("reply", "By", "Total size of serialized results, including stream items."),
     ("items_sent", "", "Stream items sent."),
     ("items_received", "", "Stream items received."),
 )
@@ -120,7 +120,7 @@ class MethodCounts(CallCounter):
 
 
 class CallMetrics(Observer):
-    """An observer that counts either a server's incoming calls or the calls that clients make to one server.
+    """An observer that collects metrics for a server's incoming calls or for outgoing calls to one server.
 
     Args:
         side: Whether to observe a server or clients.
@@ -223,7 +223,7 @@ class CallMetrics(Observer):
             f"rpcfw.{side}.refused_calls",
             MetricKind.COUNTER,
             "",
-            "Calls rejected before reaching a handler: invalid arguments, a limit, an unknown method, or middleware.",
+            "Calls rejected before reaching a handler due to invalid arguments, limits, unknown methods or middleware.",
             (*own, "rpc.status_code"),
             [
                 Point({**about, "rpc.status_code": code.name}, number)
@@ -235,7 +235,7 @@ class CallMetrics(Observer):
             f"rpcfw.{side}.declared_errors",
             MetricKind.COUNTER,
             "",
-            "Calls that ended with an error that their method declares.",
+            "Calls that failed with an exception declared by the method.",
             (*own, "error.type"),
             [
                 Point({**about, "error.type": declared}, outcome.count)

@@ -1,4 +1,4 @@
-"""Serializes the fields of a log record as one line of ASCII JSON, whatever their values are."""
+"""Serializes the fields of a log record as one line of ASCII-only JSON."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 
 _MAX_DEPTH = 100
-"""Containers that are nested more deeply are written as text. orjson's own limit is 255."""
+"""Maximum nesting depth of the JSON output (orjson allows 255). Deeper containers are converted to strings."""
 _NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
 
 

@@ -19,16 +19,25 @@ DURATIONS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 
 
 
 def check_buckets(buckets_s: Iterable[float]) -> tuple[float, ...]:
-    """Return the finite bounds of a histogram, or raise `ValueError` if they are not positive and increasing."""
+    """Validate histogram bucket bounds and return them as a tuple, without a trailing `math.inf`.
+
+    Raises:
+        ValueError: If the bounds are not positive and increasing.
+    """
     if isinstance(buckets_s, str) or not isinstance(buckets_s, Iterable):
-        raise TypeError(f"buckets_s={buckets_s!r} must be a sequence of seconds, such as [0.001, 0.1, 10]")
+        raise TypeError(
+            f"buckets_s must be a sequence of durations in seconds, such as [0.001, 0.1, 10], got {buckets_s!r}"
+        )
     bounds = list(buckets_s)
     if bounds and bounds[-1] == math.inf:  # every histogram has this bucket
         bounds.pop()
     for bound in bounds:
         check_number(bound, "buckets_s")
     if not bounds or not all(low < high for low, high in itertools.pairwise([0, *bounds, math.inf])):
-        raise ValueError(f"buckets_s={buckets_s!r} must be positive and increasing, such as [0.001, 0.1, 10]")
+        raise ValueError(
+            f"buckets_s must contain positive numbers in increasing order, such as [0.001, 0.1, 10], "
+            f"got {buckets_s!r}"
+        )
     return tuple(map(float, bounds))
 
 
@@ -36,9 +45,9 @@ class MetricKind(enum.Enum):
     """The kind of a metric."""
 
     COUNTER = "counter"
-    """A total that only increases."""
+    """A metric whose value only increases."""
     GAUGE = "gauge"
-    """A current value."""
+    """A metric whose value can go up and down."""
     HISTOGRAM = "histogram"
 
 

@@ -7,11 +7,11 @@ from rpcfw._core.observers.observer import Side
 from rpcfw.errors import Code, RpcError
 
 SCHEMA_URL = "https://opentelemetry.io/schemas/1.45.0"
-"""The version of the conventions that the names follow."""
+"""The schema URL of the OpenTelemetry semantic conventions used for metric and attribute names."""
 SYSTEM = "rpcfw"
 """The value of ``rpc.system.name``."""
 OTHER = "_OTHER"
-"""The label for all unknown methods. Callers can send arbitrary names, which would cause unbounded cardinality."""
+"""The metric label used for all unknown method names, to keep the number of label values bounded."""
 OK = "OK"
 
 FAULTS = frozenset(
@@ -28,7 +28,7 @@ FAULTS = frozenset(
 
 
 def declared_name(method: MethodSpec | None, error: BaseException | None) -> str:
-    """Return the class name of a declared error, or an empty string for any other error."""
+    """Return the exception's class name if the method declares it in `raises`, otherwise an empty string."""
     if error is None or method is None or isinstance(error, RpcError):
         return ""
     return next((declared.__name__ for declared in method.raises if isinstance(error, declared)), "")

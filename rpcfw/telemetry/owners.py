@@ -65,7 +65,7 @@ class Owners:
             "rpcfw.client.nodes",
             MetricKind.GAUGE,
             "",
-            "Nodes of each service: up, down, draining, or ejected because their calls fail.",
+            "Number of nodes per service and state: up, down, draining or ejected.",
             ("service", "state"),
             [
                 Point({"service": service, "state": state}, states[service, state])

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 SCRAPE_S = 15.0
-"""Timeout for one request. Prometheus's default scrape timeout is 10 seconds."""
+"""Timeout in seconds for one request to the metrics endpoint. Prometheus's default scrape timeout is 10 seconds."""
 
 Gather = Callable[[], Awaitable[Iterable[Metric]]]
-"""A function that collects the metrics of a page."""
+"""An async function that returns the metrics to serve at `/metrics`."""
 
 
 class MetricsPage:

@@ -91,7 +91,7 @@ class _Exported(Collector):
         self._store = store
 
     def describe(self) -> Iterable[Metric]:
-        """Return no metrics, so that registering the collector does not trigger a collection."""
+        """Return an empty tuple, so that registering the collector does not trigger a collection."""
         return ()
 
     def collect(self) -> Iterator[Metric]:

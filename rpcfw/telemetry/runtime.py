@@ -16,7 +16,7 @@ from typing import Any
 from rpcfw.telemetry.measurement import Distribution, Measurement, MetricKind, Point
 
 INTERVAL_S = 0.25
-"""Interval between lag measurements. Shorter stalls may go unnoticed."""
+"""Interval between measurements of the event loop lag, in seconds. Shorter stalls may not be detected."""
 LAGS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 PAUSES_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
 
@@ -120,7 +120,7 @@ class Runtime:
             "rpcfw.gc.pause",
             MetricKind.HISTOGRAM,
             "s",
-            "How long the garbage collector stopped the process.",
+            "Duration of garbage collection pauses.",
             ("cpython.gc.generation",),
             [
                 Point({"cpython.gc.generation": generation}, pauses)

@@ -35,8 +35,8 @@ class MetricStore:
         in_use = self._buckets_s is not None or any(counter.methods for counter in self._counters.values())
         if in_use and bounds != current:
             raise ValueError(
-                f"buckets_s={list(bounds)} differs from {list(current)}, which this registry already uses: "
-                "set the buckets once, before the first call, or use another registry"
+                f"cannot set buckets_s={list(bounds)} because this metrics registry already uses {list(current)}; "
+                "set the buckets once before the first call, or use another registry"
             )
         self._buckets_s = bounds
         for counter in self._counters.values():

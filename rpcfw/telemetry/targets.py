@@ -25,7 +25,10 @@ def target_of(client: Client) -> Attributes | None:
 
 
 def service_of(path: str) -> Attributes:
-    """Return the service name as `server.address`, for clients with several servers."""
+    """Return span or metric attributes that use the service name as `server.address`.
+
+    These attributes are used for clients that connect to more than one server.
+    """
     return {"server.address": path.rpartition("/")[0]}
 
 

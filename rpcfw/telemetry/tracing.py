@@ -67,7 +67,7 @@ class Tracing(Observer):
         if sample_ratio is not None:
             check_number(sample_ratio, "sample_ratio")
             if not 0 <= sample_ratio <= 1:
-                raise ValueError(f"sample_ratio={sample_ratio!r} must be from 0 (none) to 1 (all), or None")
+                raise ValueError(f"sample_ratio must be between 0 and 1, or None, got {sample_ratio!r}")
         self._provider = tracer_provider
         self._propagator = propagator
         self._sample_ratio = sample_ratio
@@ -85,11 +85,11 @@ class Tracing(Observer):
         return own
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Return `False`, as no incoming call bypasses the trace sampler. Kept for backwards compatibility."""
+        """Always return `False`. This method exists only for backwards compatibility."""
         return False
 
     def begin(self, seen: ObservedCall) -> Any:
-        """Start the span of a call or of an attempt."""
+        """Start an OpenTelemetry span for a call, or for one attempt of a retried call."""
         path = seen.call.method.path
         if seen.side is Side.SERVER:
             return self._start(seen, path, self._extract(seen), SpanKind.SERVER, {"rpc.method": path})
@@ -174,7 +174,7 @@ class Tracing(Observer):
         return span
 
     def _drops_trace(self, context: Context) -> bool:
-        """Return whether the call has no parent trace and is left untraced because of `sample_ratio`."""
+        """Return `True` if the call would start a new trace and is not selected by random sampling."""
         return (
             self._sample_ratio is not None
             and not trace.get_current_span(context).get_span_context().is_valid

@@ -180,5 +180,5 @@ def test_nonsense_in_a_heartbeat_attracts_no_calls(told: dict[str, float]) -> No
 
 
 def test_an_impossible_lag_is_refused() -> None:
-    with pytest.raises(ValueError, match="lag_s=0 must be more than 0"):
+    with pytest.raises(ValueError, match="lag_s must be a positive number, got 0"):
         LeastLoaded(lag_s=0)

@@ -178,9 +178,9 @@ def test_a_call_without_a_key_goes_to_the_less_busy_of_two() -> None:
 
 
 def test_a_bound_below_one_and_a_key_that_is_none_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"bound=0\.5 must be 1 or more"):
+    with pytest.raises(ValueError, match=r"bound must be at least 1, got 0\.5"):
         ConsistentHash(by_argument("user"), bound=0.5)
-    with pytest.raises(TypeError, match="not a function of a call"):
+    with pytest.raises(TypeError, match="must be a function that takes a call"):
         ConsistentHash("user")  # type: ignore[arg-type]
 
 

@@ -70,7 +70,7 @@ def test_a_call_that_lacks_the_argument_has_no_key() -> None:
 
 
 def test_a_value_that_cannot_be_a_key_is_told() -> None:
-    with pytest.raises(TypeError, match="cannot be a key: use an argument"):
+    with pytest.raises(TypeError, match="as a routing key because it is not JSON serializable"):
         by_argument("two")(pair("a", asyncio.Lock()))
 
 
@@ -83,5 +83,5 @@ def test_the_key_is_the_metadata_of_that_name() -> None:
 def test_names_that_no_call_can_have_are_refused() -> None:
     with pytest.raises(ValueError, match="at least one argument"):
         by_argument()
-    with pytest.raises(ValueError, match=r"by_metadata\('Tenant'\): metadata names must be non-empty"):
+    with pytest.raises(ValueError, match=r"must be a non-empty lowercase string, got 'Tenant'"):
         by_metadata("Tenant")

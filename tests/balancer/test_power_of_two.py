@@ -157,7 +157,7 @@ def test_a_rare_failure_costs_a_node_little() -> None:
 
 @pytest.mark.parametrize("force_s", [0.0, -1.0, float("nan")])
 def test_a_time_to_force_that_cannot_be_is_refused(force_s: float) -> None:
-    with pytest.raises(ValueError, match=r"force_s=.* must be more than 0 seconds"):
+    with pytest.raises(ValueError, match=r"force_s must be a positive number, got .+"):
         PowerOfTwo(force_s=force_s)
 
 

@@ -292,9 +292,9 @@ def test_all_states_are_told_in_order(make: Make) -> None:
     closed_again(breaker, 11.0)
     assert told[1:] == [
         "open -> half-open: the open period ended; allowing probe calls",
-        "half-open -> open: a probe failed; calls are refused for 2.0 s",
+        "half-open -> open: a probe failed; rejecting calls for 2.0 s",
         "open -> half-open: the open period ended; allowing probe calls",
-        "half-open -> closed: probes succeeded: 2",
+        "half-open -> closed: successful probe calls: 2",
     ]
     assert told[0].startswith("closed -> open: ")
-    assert told[0].endswith("; calls are refused for 2.0 s")
+    assert told[0].endswith("; rejecting calls for 2.0 s")

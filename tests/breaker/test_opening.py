@@ -165,7 +165,7 @@ def test_the_reason_has_the_numbers() -> None:
     assert told == [
         "2 of the last 4 calls in 30 s failed",
         "2 of the last 4 calls failed",
-        "calls that failed in a row: 2",
+        "consecutive failures: 2",
     ]
 
 
@@ -257,23 +257,23 @@ def test_flapping_is_told_once_in_a_tenth_of_the_window_at_most() -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: ConsecutiveFailures(0), "failures=0"),
-        (lambda: FailureRatio(0.0), r"ratio=0\.0"),
-        (lambda: FailureRatio(1.1), r"ratio=1\.1"),
-        (lambda: FailureRatio(window_s=0.0), r"window_s=0\.0"),
+        (lambda: ConsecutiveFailures(0), r"failures must be .*, got 0"),
+        (lambda: FailureRatio(0.0), r"ratio must be .*, got 0\.0"),
+        (lambda: FailureRatio(1.1), r"ratio must be .*, got 1\.1"),
+        (lambda: FailureRatio(window_s=0.0), r"window_s must be .*, got 0\.0"),
         (lambda: FailureRatio(min_calls=0), "min_calls=0"),
         (lambda: FailureRatio(last=0), "min_calls=20 .* last=0"),
         (lambda: FailureRatio(last=10), "min_calls=20 .* last=10"),
-        (lambda: AdaptiveThrottle(1.0), r"k=1\.0"),
-        (lambda: AdaptiveThrottle(min_requests=0), "min_requests=0"),
-        (lambda: AdaptiveThrottle(window_s=-1.0), r"window_s=-1\.0"),
+        (lambda: AdaptiveThrottle(1.0), r"k must be .*, got 1\.0"),
+        (lambda: AdaptiveThrottle(min_requests=0), r"min_requests must be .*, got 0"),
+        (lambda: AdaptiveThrottle(window_s=-1.0), r"window_s must be .*, got -1\.0"),
         (lambda: Recovery(open_s=0.0), r"open_s=0\.0"),
         (lambda: Recovery(open_s=6.0, max_open_s=5.0), r"max_open_s=5\.0"),
         (lambda: Recovery(max_open_s=float("inf")), "max_open_s=inf"),
         (lambda: Recovery(open_s=float("nan")), "open_s=nan"),
-        (lambda: Recovery(probes=0), "probes=0"),
-        (lambda: Recovery(successes_to_close=0), "successes_to_close=0"),
-        (lambda: Recovery(probe_timeout_s=0.0), r"probe_timeout_s=0\.0"),
+        (lambda: Recovery(probes=0), r"probes must be .*, got 0"),
+        (lambda: Recovery(successes_to_close=0), r"successes_to_close must be .*, got 0"),
+        (lambda: Recovery(probe_timeout_s=0.0), r"probe_timeout_s must be .*, got 0\.0"),
     ],
 )
 def test_what_cannot_work_is_refused_with_its_value(make: Callable[[], object], message: str) -> None:

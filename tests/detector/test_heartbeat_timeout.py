@@ -33,10 +33,10 @@ def test_how_regular_heartbeats_are_makes_no_difference() -> None:
 @pytest.mark.parametrize(
     ("interval_s", "max_missed_heartbeats", "message"),
     [
-        (0.0, 3, r"interval_s=0\.0"),
-        (-1.0, 3, r"interval_s=-1\.0"),
+        (0.0, 3, r"interval_s must be .*, got 0\.0"),
+        (-1.0, 3, r"interval_s must be .*, got -1\.0"),
         (float("inf"), 3, "inf"),
-        (1.0, 0, "max_missed_heartbeats=0"),
+        (1.0, 0, r"max_missed_heartbeats must be .*, got 0"),
     ],
 )
 def test_what_cannot_work_is_refused_with_its_value(

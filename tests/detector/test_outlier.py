@@ -36,7 +36,7 @@ def test_five_failures_in_a_row_eject_a_node_for_thirty_seconds() -> None:
     assert fail(outlier, "a", 1.0, 4) is None
     decision = outlier.failed("a", 1.0)
     assert decision == EjectionDecision(
-        "a", True, 31.0, "calls that failed in a row: 5; it gets no calls for 30 s"
+        "a", True, 31.0, "consecutive failures: 5; excluded from load balancing for 30 s"
     )
     assert outlier.is_ejected("a", 1.0)
     assert not outlier.is_ejected("b", 1.0)
@@ -272,7 +272,7 @@ def test_the_reason_of_a_bad_success_rate_has_the_numbers() -> None:
     outlier = fleet(5)
     rates(outlier, {"a": (60, 40), "b": (100, 0), "c": (100, 0), "d": (100, 0), "e": (100, 0)})
     assert outlier.sweep(10.0)[0].why == (
-        "60.0% of its calls succeeded, compared with 92.0% across 5 nodes; it gets no calls for 30 s"
+        "60.0% of its calls succeeded, compared with 92.0% across 5 nodes; excluded from load balancing for 30 s"
     )
 
 
@@ -325,7 +325,7 @@ def test_a_node_twenty_times_slower_than_the_others_is_ejected_where_that_is_ask
     assert decision.node_id == "a"
     assert decision.why == (
         "its calls took 100.0 ms on average, compared with a median of 5.0 ms across 5 nodes; "
-        "it gets no calls for 30 s"
+        "excluded from load balancing for 30 s"
     )
     assert outlier.next_look() == 20.0
     outlier.sweep(40.0)
@@ -397,19 +397,19 @@ def test_what_a_broken_node_costs_over_ten_minutes() -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: OutlierRules(consecutive=0), "consecutive=0"),
-        (lambda: OutlierRules(min_hosts=0), "min_hosts=0"),
-        (lambda: OutlierRules(min_requests=0), "min_requests=0"),
-        (lambda: OutlierRules(max_ejected=1.5), r"max_ejected=1\.5"),
-        (lambda: OutlierRules(panic=-0.1), r"panic=-0\.1"),
-        (lambda: OutlierRules(success_rate_margin=2), "success_rate_margin=2"),
-        (lambda: OutlierRules(interval_s=0.0), r"interval_s=0\.0"),
+        (lambda: OutlierRules(consecutive=0), r"consecutive must be .*, got 0"),
+        (lambda: OutlierRules(min_hosts=0), r"min_hosts must be .*, got 0"),
+        (lambda: OutlierRules(min_requests=0), r"min_requests must be .*, got 0"),
+        (lambda: OutlierRules(max_ejected=1.5), r"max_ejected must be .*, got 1\.5"),
+        (lambda: OutlierRules(panic=-0.1), r"panic must be .*, got -0\.1"),
+        (lambda: OutlierRules(success_rate_margin=2), r"success_rate_margin must be .*, got 2"),
+        (lambda: OutlierRules(interval_s=0.0), r"interval_s must be .*, got 0\.0"),
         (lambda: OutlierRules(ejection_s=0.0), r"ejection_s=0\.0"),
         (lambda: OutlierRules(max_ejection_s=10.0), r"max_ejection_s=10\.0"),
         (lambda: OutlierRules(max_ejection_s=math.inf), "max_ejection_s=inf"),
-        (lambda: OutlierRules(success_rate_stdev=0.0), r"success_rate_stdev=0\.0"),
-        (lambda: OutlierRules(slow_factor=1.0), r"slow_factor=1\.0"),
-        (lambda: OutlierRules(slow_least_s=-1.0), r"slow_least_s=-1\.0"),
+        (lambda: OutlierRules(success_rate_stdev=0.0), r"success_rate_stdev must be .*, got 0\.0"),
+        (lambda: OutlierRules(slow_factor=1.0), r"slow_factor must be .*, got 1\.0"),
+        (lambda: OutlierRules(slow_least_s=-1.0), r"slow_least_s must be .*, got -1\.0"),
     ],
 )
 def test_what_cannot_work_is_refused_with_its_value(make: Callable[[], object], message: str) -> None:

@@ -170,12 +170,12 @@ def test_it_remembers_no_more_than_its_window() -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: PhiAccrual(0.0), r"interval_s=0\.0"),
-        (lambda: PhiAccrual(1.0, threshold=0.5), r"threshold=0\.5"),
-        (lambda: PhiAccrual(1.0, threshold=301.0), r"threshold=301\.0"),
-        (lambda: PhiAccrual(1.0, window=1), "window=1"),
-        (lambda: PhiAccrual(1.0, min_std_s=0.0), r"min_std_s=0\.0"),
-        (lambda: PhiAccrual(1.0, acceptable_pause_s=-1.0), r"acceptable_pause_s=-1\.0"),
+        (lambda: PhiAccrual(0.0), r"interval_s must be .*, got 0\.0"),
+        (lambda: PhiAccrual(1.0, threshold=0.5), r"threshold must be .*, got 0\.5"),
+        (lambda: PhiAccrual(1.0, threshold=301.0), r"threshold must be .*, got 301\.0"),
+        (lambda: PhiAccrual(1.0, window=1), r"window must be .*, got 1"),
+        (lambda: PhiAccrual(1.0, min_std_s=0.0), r"min_std_s must be .*, got 0\.0"),
+        (lambda: PhiAccrual(1.0, acceptable_pause_s=-1.0), r"acceptable_pause_s must be .*, got -1\.0"),
     ],
 )
 def test_what_cannot_work_is_refused_with_its_value(make: Callable[[], object], message: str) -> None:

@@ -94,7 +94,7 @@ async def test_a_stream_passes_untouched() -> None:
 async def test_a_route_of_the_caller_is_told_and_stays_as_it_is() -> None:
     route = CallRoute()
     await Broadcast()(Fleet(a=answers("A"), b=answers("B")))(call_of("place", 1, route=route))
-    assert told(route) == ["broadcast: 2 nodes, 0 of them failed"]
+    assert told(route) == ["broadcast: sent to 2 nodes, 0 failed"]
     assert not route.every
 
 
@@ -111,7 +111,7 @@ async def test_cancelling_the_caller_ends_it_at_all_nodes() -> None:
 
 def test_a_wrong_result_is_named() -> None:
     wrong: Any = "both"
-    with pytest.raises(ValueError, match="result='both'"):
+    with pytest.raises(ValueError, match=r"result must be .*, got 'both'"):
         Broadcast(result=wrong)
 
 

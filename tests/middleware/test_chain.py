@@ -78,7 +78,7 @@ async def test_a_middleware_that_gives_no_result_back_is_told_at_the_first_call(
         assert await numbers.maybe(there=False) is None
         for call in (numbers.one(), numbers.maybe(there=True), anext(numbers.stream())):
             with pytest.raises(
-                TypeError, match=r"the middleware lossy does not return the result: write `return await"
+                TypeError, match=r"the middleware lossy does not return the result; use `return await"
             ):
                 await call
 
@@ -97,7 +97,7 @@ def test_a_plain_function_that_returns_nothing_is_told_when_it_is_built():
 
         return logged
 
-    with pytest.raises(TypeError, match=r"plain does not return the result: write `return handler\(call\)`"):
+    with pytest.raises(TypeError, match=r"plain does not return the result; use `return handler\(call\)`"):
         rpcfw.connect("mem://x", middleware=[plain])
 
 
@@ -114,13 +114,13 @@ def test_others_are_left_as_they_are():
     [
         (
             lambda: rpcfw.connect("mem://x", timeout=5),
-            r"connect\(\) has no argument timeout=: write timeout_s=5",
+            r"connect\(\) got an unexpected keyword argument 'timeout'; did you mean timeout_s=5",
         ),
-        (lambda: rpcfw.blocking.connect("mem://x", balancers=None), "write balancer=None"),
-        (lambda: rpcfw.serve(Numbers(), middlewares=[]), r"write middleware=\[\]"),
-        (lambda: rpcfw.serve(Numbers(), port=7000), "no argument port=: it has listen, "),
-        (lambda: rpcfw.serve(Numbers(), listen=7000), 'write listen="tcp://127.0.0.1:7000"'),
-        (lambda: rpcfw.with_options(None, timeout=5), "write timeout_s=5"),
+        (lambda: rpcfw.blocking.connect("mem://x", balancers=None), "did you mean balancer=None"),
+        (lambda: rpcfw.serve(Numbers(), middlewares=[]), r"did you mean middleware=\[\]"),
+        (lambda: rpcfw.serve(Numbers(), port=7000), "argument 'port'; valid arguments are listen, "),
+        (lambda: rpcfw.serve(Numbers(), listen=7000), 'use listen="tcp://127.0.0.1:7000"'),
+        (lambda: rpcfw.with_options(None, timeout=5), "did you mean timeout_s=5"),
     ],
 )
 def test_a_wrong_name_is_told_with_the_right_one(make, words):

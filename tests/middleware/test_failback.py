@@ -68,7 +68,7 @@ async def test_a_delivery_carries_no_route_and_no_reply_metadata_but_says_so_on_
         await middleware(fleet)(call_of("tell", "hi", route=route, reply_metadata={}))
         await asyncio.sleep(10)
     assert (fleet.calls[1][2].route, fleet.calls[1][2].reply_metadata) == (None, None)
-    assert told(route) == ["failback: queued, the first delivery in 5 s, since UNAVAILABLE: refused"]
+    assert told(route) == ["failback: queued for retry in 5 s, after UNAVAILABLE: refused"]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ async def test_closing_reports_and_returns_what_is_left_and_leaves_no_task(
     with caplog.at_level(logging.WARNING, "rpcfw"):
         left = await middleware.close()
     assert [call.arguments for call in left] == [("one",), ("two",)]
-    assert caplog.messages == ["closed with 2 undelivered calls: 2 of tests.Fleet/tell"]
+    assert caplog.messages == ["Failback was closed with 2 undelivered calls: 2 to tests.Fleet/tell"]
     assert (middleware.queued, middleware.lost, fleet.running) == (0, 2, 0)
     assert len(asyncio.all_tasks()) == 1
     assert await middleware.close() == []

@@ -132,12 +132,12 @@ async def test_through_a_client_a_mock_is_what_the_stub_returns() -> None:
 async def test_a_route_of_the_caller_is_told() -> None:
     route = CallRoute()
     await Fallback({"tests.Fleet.get": local_get})(Fleet(a=fails()))(call_of("get", 1, route=route))
-    assert told(route) == ["fallback: answered by local_get, since UNAVAILABLE: unavailable"]
+    assert told(route) == ["fallback: called local_get after UNAVAILABLE: unavailable"]
 
 
 @virtual_time
 async def test_a_value_is_no_fallback() -> None:
-    with pytest.raises(TypeError, match="'none'; pass a function, or use Failsafe"):
+    with pytest.raises(TypeError, match="must be callable, got 'none'; use Failsafe"):
         await Fallback({"tests.Fleet.get": "none"})(Fleet(a=fails()))(call_of("get", 1))
 
 
@@ -199,4 +199,4 @@ async def test_failsafe_tells_an_outage_once_a_second_with_the_number_of_failure
             await asyncio.sleep(0.1)
     assert len(caplog.messages) == 3
     assert caplog.messages[0].endswith("failed and the error was suppressed: UNAVAILABLE: unavailable")
-    assert caplog.messages[1].endswith(" (and 9 more since the last such warning)")
+    assert caplog.messages[1].endswith(" (and 9 more failures since the previous warning)")

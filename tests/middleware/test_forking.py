@@ -94,5 +94,5 @@ async def test_reply_metadata_is_that_of_the_attempt_that_answered() -> None:
 
 
 def test_one_fork_is_refused() -> None:
-    with pytest.raises(ValueError, match="forks=1"):
+    with pytest.raises(ValueError, match="forks must be at least 2, got 1"):
         Forking(1)

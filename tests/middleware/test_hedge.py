@@ -216,7 +216,7 @@ async def test_hedges_are_paid_from_a_budget_that_calls_fill() -> None:
     await handler(call_of("get", 1))
     await handler(call_of("get", 1, route=route))
     assert fleet.asked == ["a", "b", "a"]
-    assert told(route) == ["hedge: no second attempt: the budget is used up"]
+    assert told(route) == ["hedge: not hedged: the retry budget is exhausted"]
     assert budget.tokens(now()) == 0  # another one makes the first attempts and deposits for them
     own = Hedge(0.05)
     await own(Fleet(a=answers("A")))(call_of("get", 1))
@@ -237,7 +237,7 @@ async def test_a_hedge_that_no_server_got_to_see_costs_nothing() -> None:
 async def test_a_route_of_the_caller_is_told() -> None:
     route = CallRoute()
     await Hedge(0.05)(Fleet(a=hangs, b=answers("B")))(call_of("get", 1, route=route))
-    assert told(route) == ["hedge: no answer for 0.050 s: another attempt"]
+    assert told(route) == ["hedge: no reply after 0.050 s; sending another attempt"]
     assert route.tried == ["a", "b"]
 
 
@@ -416,7 +416,10 @@ def test_a_wrong_figure_is_named(wrong: dict[str, Any]) -> None:
 
 @virtual_time
 async def test_a_route_says_why_a_call_is_not_hedged() -> None:
-    for name, why in (("place", "it is not declared idempotent"), ("watch", "it is not a unary call")):
+    for name, why in (
+        ("place", "the method is not idempotent"),
+        ("watch", "the call is streaming or one-way"),
+    ):
         route = CallRoute()
         await Hedge(0.05)(Fleet(a=answers("A", 0.1)))(call_of(name, 1, route=route))
         assert told(route) == [f"hedge: not hedged: {why}"]

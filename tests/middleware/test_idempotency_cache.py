@@ -190,7 +190,7 @@ async def test_a_result_too_large_to_keep_is_told_as_such_and_nothing_runs_again
     await handler(keyed("k"))
     error = await outcome(handler, keyed("k"))
     assert error.code is Code.ABORTED
-    assert "its result of 4,003 bytes was not kept" in error.message
+    assert "its result of 4,003 bytes was too large to store" in error.message
     assert len(fleet.calls) == 1
 
 
@@ -380,7 +380,7 @@ async def test_a_caller_that_gives_up_cancels_the_run_and_its_outcome_is_unknown
     assert fleet.running == 0
     error = await outcome(handler, keyed("k"))
     assert (error.code, error.details) == (Code.ABORTED, {"outcome": "unknown"})
-    assert error.message.endswith("it was cancelled while running")
+    assert error.message.endswith("the handler was cancelled while running")
     assert len(fleet.calls) == 1
 
 

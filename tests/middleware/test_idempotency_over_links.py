@@ -186,7 +186,9 @@ def test_a_key_of_ones_own_is_not_sent_to_a_server_that_remembers_nothing() -> N
         till(simulation, "shop", taken)
         async with rpcfw.connect("tcp://shop:7000") as client:
             stub = rpcfw.with_options(client.stub(Till), metadata={":key": "order 4711"})
-            with pytest.raises(RpcError, match="has no idempotency cache, so the key 'order 4711'") as caught:
+            with pytest.raises(
+                RpcError, match="has no idempotency cache, so the idempotency key 'order 4711'"
+            ) as caught:
                 await stub.take(1)
             assert (caught.value.code, caught.value.executed) == (Code.FAILED_PRECONDITION, False)
         assert not taken

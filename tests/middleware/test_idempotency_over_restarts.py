@@ -302,7 +302,7 @@ async def test_once_it_may_have_run_a_call_stays_with_its_server_whatever_comes(
 
 @virtual_time
 async def test_the_error_of_a_lost_call_says_once_that_its_server_does_not_remember() -> None:
-    hint = "the server does not deduplicate calls; configure it with middleware=[IdempotencyCache()]"
+    hint = "the server does not deduplicate calls; configure the server with middleware=[IdempotencyCache()]"
     result, _ = await lose_then(answer, key=True)
     assert result.message.count(hint) == 1
 
@@ -381,7 +381,7 @@ async def test_a_route_says_that_attempts_go_on_until_the_deadline() -> None:
     await lose_then(unreachable, key=True, route=route, memory="m1")
     notes = told(route)
     assert notes[1].startswith("retry: attempt 3 of 3 in ")
-    assert notes[2].startswith("retry: attempt 4, until the deadline, in ")
+    assert notes[2].startswith("retry: attempt 4 (retrying until the deadline) in ")
     assert notes[-1] == "retry: not retried: not enough time remains before the deadline"
 
 

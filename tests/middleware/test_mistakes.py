@@ -12,17 +12,17 @@ from rpcfw.errors import Code
 from rpcfw.middleware import Broadcast, Failback, Fallback, Forking, Hedge
 
 MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] = [
-    (Broadcast, (["shop.Cache.clear"],), {}, 'is not a string: write Broadcast("shop.Cache.clear")'),
-    (Failback, ("3",), {}, "attempts='3' is a string: write 3"),
-    (Failback, (), {"every_s": "5s"}, "every_s='5s' is a string: write 5"),
-    (Fallback, (len,), {}, "is not a dict: write Fallback({"),
-    (Fallback, ({},), {"codes": Code.UNAVAILABLE}, "is not a list: write codes=[Code.UNAVAILABLE]"),
-    (Fallback, ({},), {"when": True}, "when=True is not a function of a call and its error"),
-    (Forking, ("2",), {}, "forks='2' is a string: write 2"),
-    (Hedge, ("0.1",), {}, "after_s='0.1' is a string: write 0.1"),
-    (Hedge, (), {"percentile": "95%"}, "percentile='95%' is a string: write 0.95"),
+    (Broadcast, (["shop.Cache.clear"],), {}, 'is not a string; use Broadcast("shop.Cache.clear")'),
+    (Failback, ("3",), {}, "attempts='3' is a string, not a number; use 3"),
+    (Failback, (), {"every_s": "5s"}, "every_s='5s' is a string, not a number; use 5"),
+    (Fallback, (len,), {}, "is not a dict; use Fallback({"),
+    (Fallback, ({},), {"codes": Code.UNAVAILABLE}, "use codes=[Code.UNAVAILABLE] instead"),
+    (Fallback, ({},), {"when": True}, "when=True must be a function that takes a call and its error"),
+    (Forking, ("2",), {}, "forks='2' is a string, not a number; use 2"),
+    (Hedge, ("0.1",), {}, "after_s='0.1' is a string, not a number; use 0.1"),
+    (Hedge, (), {"percentile": "95%"}, "percentile='95%' is a string, not a number; use 0.95"),
     (Hedge, (), {"max_hedges": None}, "max_hedges=None is not a number"),
-    (Hedge, (), {"budget": 0.1}, "budget=0.1 is not an instance of RetryBudget: write RetryBudget()"),
+    (Hedge, (), {"budget": 0.1}, "budget=0.1 is not an instance of RetryBudget; use RetryBudget()"),
 ]
 
 

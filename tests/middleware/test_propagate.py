@@ -101,7 +101,7 @@ async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
     ("names", "words"),
     [
         ((), "requires at least one metadata name"),
-        (("User",), "lowercase metadata name; use 'user' instead"),
+        (("User",), "lowercase string, got 'User'; use 'user' instead"),
         ((":key",), "':key' is reserved by rpcfw"),
         ((":priority",), "use PropagatePriority"),
         (("tenant", "on-behalf-of"), r"impersonate any user; use rpcfw.auth.OnBehalf\(\)"),

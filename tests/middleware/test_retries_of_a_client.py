@@ -104,15 +104,17 @@ async def test_middleware_sees_a_call_once_however_often_it_is_made() -> None:
 
 @pytest.mark.parametrize("middleware", [[Retry()], [patient]])
 def test_retries_in_two_places_are_refused(middleware: list[rpcfw.Middleware]) -> None:
-    with pytest.raises(ValueError, match=r"retry= and middleware= both contain a Retry"):
+    with pytest.raises(ValueError, match=r"Retry was passed in both the retry and middleware arguments"):
         rpcfw.connect("mem://x", retry=Retry(), middleware=middleware)
 
 
 def test_retries_for_some_calls_only_do_not_cost_the_others_theirs() -> None:
-    with pytest.raises(ValueError, match=r'use retry=Retry\(per_method={"shop.Orders": 5}\), or retry=None'):
+    with pytest.raises(
+        ValueError, match=r'use retry=Retry\(per_method={"shop.Orders": 5}\), or pass retry=None'
+    ):
         rpcfw.connect("mem://x", middleware=[only_for(Hello, Retry(5))])
 
 
 def test_a_number_of_attempts_is_told_as_what_to_write() -> None:
-    with pytest.raises(TypeError, match=r"retry=5 is not an instance of Retry: write Retry\(5\)"):
+    with pytest.raises(TypeError, match=r"retry=5 is not an instance of Retry; use Retry\(5\)"):
         rpcfw.blocking.connect("mem://x", retry=5)  # type: ignore[arg-type]

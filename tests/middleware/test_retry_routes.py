@@ -17,9 +17,7 @@ from tests.protocols.calls.virtual import now, virtual_time
 
 lost = fails(message="lost", origin=Origin.CONNECTION)
 TOO_LARGE = fails(Code.RESOURCE_EXHAUSTED, "too large", origin=Origin.LOCAL, executed=False)
-HINT = (
-    "tests.Fleet/place is not idempotent and may have run; declare it @rpcfw.idempotent if it may run twice"
-)
+HINT = "tests.Fleet/place is not idempotent and may have run; add @rpcfw.idempotent if the method is safe to run twice"
 
 
 def retry(*arguments: Any, **options: Any) -> Retry:
@@ -48,9 +46,9 @@ async def test_a_route_of_the_caller_is_used_and_told_what_was_decided() -> None
     assert await retry()(fleet)(call_of("get", 1, route=route)) == "C"
     assert (route.tried, fleet.asked) == (["a", "b", "c"], ["a", "b", "c"])
     first, second = told(route)
-    assert first == "retry: attempt 2 of 3 at once, since UNAVAILABLE: lost"
+    assert first == "retry: attempt 2 of 3 immediately, after UNAVAILABLE: lost"
     assert second.startswith("retry: attempt 3 of 3 in 0.0")
-    assert second.endswith(" s, since UNAVAILABLE: refused")
+    assert second.endswith(" s, after UNAVAILABLE: refused")
     assert route.notes[1].at - 1000.0 == pytest.approx(0.0)
 
 
@@ -66,8 +64,8 @@ async def test_a_route_of_the_caller_is_used_and_told_what_was_decided() -> None
             {"max_wait_s": 60.0},
             "not enough time remains before the deadline",
         ),
-        ("get", lost, {"budget": RetryBudget(reserve=0)}, "the retry budget is used up"),
-        ("get", TOO_LARGE, {}, "the client would reject it again"),
+        ("get", lost, {"budget": RetryBudget(reserve=0)}, "the retry budget is exhausted"),
+        ("get", TOO_LARGE, {}, "the client would reject the call again"),
         ("get", fails(Code.RESOURCE_EXHAUSTED, executed=True), {}, "the call ran on the server and failed"),
         ("place", lost, {}, HINT),
     ],
@@ -106,7 +104,7 @@ async def test_a_call_that_idempotence_would_have_repeated_says_so_once() -> Non
 async def test_an_error_says_that_the_budget_ended_the_retries() -> None:
     spent = RetryBudget(reserve=1, ratio=0)
     error = await outcome(retry(budget=spent)(retry(budget=spent)(Fleet(a=lost))), call_of("get", 1))
-    why = "the retry budget is used up because too many recent calls failed; see Retry(budget=...)"
+    why = "the retry budget is exhausted because too many recent calls failed; see Retry(budget=...)"
     assert error.message == f"lost (not retried: {why})", "said once, also by two in a row"
 
 

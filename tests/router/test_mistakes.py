@@ -11,18 +11,28 @@ import pytest
 from rpcfw.router import ByTag, ByVersion, Canary, PreferZone, Sticky, Subset
 
 MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] = [
-    (Canary, (0.05,), {}, 'shares=0.05 is not a dict: write Canary({"2.0": 0.05})'),
-    (Canary, ({"2.0": "5%"},), {}, "the share of '2.0'='5%' is a string: write 0.05"),
+    (Canary, (0.05,), {}, 'shares=0.05 is not a dict; use Canary({"2.0": 0.05})'),
+    (Canary, ({"2.0": "5%"},), {}, "the share of '2.0'='5%' is a string, not a number; use 0.05"),
     (Canary, ({2.0: 0.05},), {}, "shares: the key 2.0 is not a string"),
-    (Canary, ({"2.0": 0.05},), {"key": "user"}, "key='user' is not a function of a call: write by_metadata("),
-    (ByVersion, (2,), {}, 'version=2 is not a string: write "2"'),
-    (ByVersion, (), {"metadata": 2}, 'metadata=2 is not a string: write "2"'),
-    (PreferZone, (None,), {}, 'zone=None is not a string: write PreferZone("eu")'),
-    (PreferZone, ("eu",), {"min_nodes": "2"}, "min_nodes='2' is a string: write 2"),
-    (PreferZone, ("eu",), {"min_share": "50%"}, "min_share='50%' is a string: write 0.5"),
-    (Sticky, ("session",), {}, "key='session' is not a function of a call: write by_metadata(\"session\")"),
-    (Subset, (7,), {}, 'client_id=7 is not a string: write "7"'),
-    (Subset, ("a", "20"), {}, "size='20' is a string: write 20"),
+    (
+        Canary,
+        ({"2.0": 0.05},),
+        {"key": "user"},
+        "key='user' must be a function that takes a call; use by_metadata(",
+    ),
+    (ByVersion, (2,), {}, 'version=2 is not a string; use "2"'),
+    (ByVersion, (), {"metadata": 2}, 'metadata=2 is not a string; use "2"'),
+    (PreferZone, (None,), {}, 'zone=None is not a string; use PreferZone("eu")'),
+    (PreferZone, ("eu",), {"min_nodes": "2"}, "min_nodes='2' is a string, not a number; use 2"),
+    (PreferZone, ("eu",), {"min_share": "50%"}, "min_share='50%' is a string, not a number; use 0.5"),
+    (
+        Sticky,
+        ("session",),
+        {},
+        "key='session' must be a function that takes a call; use by_metadata(\"session\")",
+    ),
+    (Subset, (7,), {}, 'client_id=7 is not a string; use "7"'),
+    (Subset, ("a", "20"), {}, "size='20' is a string, not a number; use 20"),
     (ByTag, (["tag"],), {}, "metadata=['tag'] is not a string"),
 ]
 

@@ -50,7 +50,7 @@ def test_without_tags_the_nodes_pass_as_they_are() -> None:
 def test_names_of_metadata_and_label_can_be_others() -> None:
     nodes = [FakeNode("a", labels={"lane": "blue"}), FakeNode("b")]
     assert names(ByTag("x-lane", label="lane").route(nodes, plain({"x-lane": "blue"}))) == "a"
-    with pytest.raises(ValueError, match="metadata='Lane': metadata names must be non-empty"):
+    with pytest.raises(ValueError, match="must be a non-empty lowercase string, got 'Lane'"):
         ByTag("Lane")
 
 
@@ -85,7 +85,7 @@ def test_a_call_may_ask_for_another_version_where_that_is_allowed() -> None:
 
 
 def test_a_version_that_admits_all_is_told() -> None:
-    with pytest.raises(ValueError, match="pass a version"):
+    with pytest.raises(ValueError, match="requires a version"):
         ByVersion()
 
 
@@ -149,7 +149,7 @@ def test_a_canary_drained_by_weight_gets_no_calls() -> None:
 
 @pytest.mark.parametrize("wrong", [{}, {"2.0": 1.5}, {"2.0": -0.1}, {"2.0": 0.6, "3.0": 0.6}])
 def test_shares_that_cannot_be_are_refused(wrong: dict[str, float]) -> None:
-    with pytest.raises(ValueError, match="Canary: the share"):
+    with pytest.raises(ValueError, match=r"the traffic share of version|shares must be a non-empty mapping"):
         Canary(wrong)
 
 
@@ -195,9 +195,9 @@ def test_a_zone_drained_by_weight_takes_no_calls() -> None:
 def test_measures_of_a_zone_that_cannot_be_are_refused() -> None:
     with pytest.raises(ValueError, match="name of the zone"):
         PreferZone("")
-    with pytest.raises(ValueError, match="min_nodes=0 must be at least 1"):
+    with pytest.raises(ValueError, match="min_nodes must be at least 1, got 0"):
         PreferZone("a", min_nodes=0)
-    with pytest.raises(ValueError, match=r"min_share=1\.5 must be from 0 to 1"):
+    with pytest.raises(ValueError, match=r"min_share must be between 0 and 1, got 1\.5"):
         PreferZone("a", min_share=1.5)
 
 
@@ -211,16 +211,20 @@ async def test_a_route_says_that_a_canary_or_a_zone_has_fallen_back_to_all_nodes
     near = [FakeNode("a", labels={"zone": "eu"}), FakeNode("b", labels={"zone": "eu"})]
     far = [FakeNode(name, labels={"zone": "us"}) for name in "cdefg"]
     for router, nodes, notes in (
-        (canary, old, ["Canary: it should go to version 2.0, which no node has"]),
-        (Canary({"2.0": 0.0}), new, ["Canary: no node has another version, so any node may take it"]),
+        (canary, old, ["Canary: selected version 2.0, but no node runs that version"]),
+        (
+            Canary({"2.0": 0.0}),
+            new,
+            ["Canary: all nodes run a canary version, so the call may go to any node"],
+        ),
         (canary, both, []),
         (canary, new, []),
         (
             zone,
             [*near[:1], *far],
-            ["PreferZone: 1 of 6 nodes are in 'eu', too few for its calls, so any node may take it"],
+            ["PreferZone: only 1 of 6 nodes are in zone 'eu', so the call may go to any zone"],
         ),
-        (zone, far, ["PreferZone: 0 of 5 nodes are in 'eu', too few for its calls, so any node may take it"]),
+        (zone, far, ["PreferZone: only 0 of 5 nodes are in zone 'eu', so the call may go to any zone"]),
         (zone, [*near, *far[:2]], []),
         (zone, near, []),
     ):

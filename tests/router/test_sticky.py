@@ -90,7 +90,7 @@ def test_a_key_has_a_place_for_each_service() -> None:
 
 
 def test_what_cannot_be_is_refused() -> None:
-    with pytest.raises(TypeError, match="not a function of a call"):
+    with pytest.raises(TypeError, match="must be a function that takes a call"):
         Sticky("session")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="max_keys=0 must be at least 1"):
+    with pytest.raises(ValueError, match="max_keys must be at least 1, got 0"):
         new(max_keys=0)

@@ -92,9 +92,9 @@ def test_a_node_of_weight_0_takes_no_place() -> None:
 
 
 def test_what_cannot_be_is_refused() -> None:
-    with pytest.raises(ValueError, match="size=0 must be at least 1"):
+    with pytest.raises(ValueError, match="size must be at least 1, got 0"):
         subset(FLEET, "x", 0)
-    with pytest.raises(ValueError, match="size=0 must be at least 1"):
+    with pytest.raises(ValueError, match="size must be at least 1, got 0"):
         Subset("x", 0)
-    with pytest.raises(ValueError, match="needs a client_id"):
+    with pytest.raises(ValueError, match="client_id must not be empty"):
         Subset("")

@@ -156,7 +156,7 @@ async def test_the_callers_trace_is_told_where_nobody_traces(
 
 
 def test_a_wrong_share_is_refused() -> None:
-    with pytest.raises(ValueError, match="sample_ratio=-1 must be from 0"):
+    with pytest.raises(ValueError, match=r"sample_ratio must be between 0 .*, got -1"):
         AccessLog(sample_ratio=-1)
-    with pytest.raises(TypeError, match=r"write metadata=\['user'\]"):
+    with pytest.raises(TypeError, match=r"use metadata=\['user'\]"):
         AccessLog(metadata="user")

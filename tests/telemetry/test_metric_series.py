@@ -110,7 +110,7 @@ async def test_buckets_that_are_in_use_cannot_be_changed(place: Place, metrics: 
     configured = PrometheusMetrics(CollectorRegistry(), buckets_s=[2])
     PrometheusMetrics(configured.registry, buckets_s=[2.0])
     for registry in (metrics.registry, configured.registry):
-        with pytest.raises(ValueError, match=r"buckets_s=\[1.0\] differs from"):
+        with pytest.raises(ValueError, match=r"cannot set buckets_s=\[1.0\] because"):
             PrometheusMetrics(registry, buckets_s=[1])
 
 

@@ -329,7 +329,7 @@ async def test_without_an_sdk_the_callers_trace_is_passed_on(place: Place) -> No
 
 
 def test_a_share_of_traces_is_from_0_to_1() -> None:
-    with pytest.raises(ValueError, match="sample_ratio=2 must be from 0"):
+    with pytest.raises(ValueError, match=r"sample_ratio must be between 0 .*, got 2"):
         Tracing(sample_ratio=2)
 
 

@@ -99,7 +99,7 @@ class IdempotencyCache:
                 raise reused_key(call)
             await run.wait(call)
             if run.task.cancelled():
-                raise unknown_outcome(call.method, "it was cancelled while running")
+                raise unknown_outcome(call.method, "the handler was cancelled while running")
             if joined and run.task.exception() is not None:
                 raise copy_of(run.task.exception())  # each caller needs its own traceback
             return run.task.result()
@@ -107,7 +107,7 @@ class IdempotencyCache:
         return run_once
 
     def _earliest(self, call: Call, metadata: Mapping[str, str | bytes]) -> float | None:
-        """Return the earliest time at which a retried call's first attempt could have reached this server.
+        """Estimate the earliest possible arrival time of the first attempt of a retried call.
 
         Returns `None` if the call is not a retry.
 
@@ -142,7 +142,7 @@ class IdempotencyCache:
         try:
             result = await handler(call)
         except asyncio.CancelledError:
-            await self._keep(identity, method, unknown(method, "it was cancelled while running"))
+            await self._keep(identity, method, unknown(method, "the handler was cancelled while running"))
             raise
         except Exception as error:
             is_redirect = isinstance(error, Redirect) and error.origin is Origin.LOCAL
@@ -163,7 +163,7 @@ class IdempotencyCache:
             encoded = plan_of(method.result).encode(result)
             outcome = Outcome(encoded if isinstance(encoded, bytes) else b"".join(encoded))
         except Exception as problem:  # the server reports this error to the first caller itself
-            message = f"{method.path}: its result cannot be serialized: {problem}"
+            message = f"{method.path}: failed to serialize the result: {problem}"
             outcome = Outcome(error=RpcError(Code.INTERNAL, message, executed=True))
         await self._keep(identity, method, outcome)
         return result
@@ -173,11 +173,11 @@ class IdempotencyCache:
         try:
             await self._store.finish(key, method, msgspec.structs.replace(outcome, digest=digest))
         except Exception as problem:
-            logger.warning("could not store the outcome of a call to %s: %s", method.path, problem)
+            logger.warning("failed to store the outcome of a call to %s: %s", method.path, problem)
 
 
 class _Run:
-    """A call that is being executed, and the number of attempts with its idempotency key that await the result."""
+    """A running handler task, shared by all requests that have the same idempotency key."""
 
     __slots__ = ("_waiting", "digest", "task")
 
@@ -188,7 +188,7 @@ class _Run:
         self._waiting = 0
 
     async def wait(self, call: Call) -> None:
-        """Wait for the handler to finish. Cancelling the last waiting call also cancels the handler."""
+        """Wait for the handler to finish. If all waiting calls are cancelled, the handler is cancelled too."""
         self._waiting += 1
         try:
             await asyncio.wait((self.task,))
@@ -202,7 +202,10 @@ class _Run:
             self._waiting -= 1
 
     async def _outlive_connection(self, call: Call) -> None:
-        """Keep the handler running after a lost connection, until the deadline or until the call is cancelled again."""
+        """Let the handler continue after the client disconnects, so that a retry can receive its result.
+
+        Waiting ends when the handler finishes, the deadline expires, or this task is cancelled.
+        """
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if not (call.server_context is not None and call.server_context.orphaned) or (
             task is not None and task.cancelling() > 1
@@ -221,4 +224,4 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
         task.exception()
 
 
-Dedupe = IdempotencyCache  # the older name
+Dedupe = IdempotencyCache  # alias for backwards compatibility

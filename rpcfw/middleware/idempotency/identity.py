@@ -53,9 +53,9 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes]) -> bytes:
 
 
 def digest_of(arguments: tuple[Any, ...]) -> bytes:
-    """Return a hash of the call's arguments, or empty bytes if they cannot be encoded.
+    """Return a hash of the call's arguments, or empty bytes if they cannot be serialized.
 
-    The arguments of a remote call can always be encoded.
+    Serialization can only fail for in-process calls.
     """
     try:
         encoded = _encode_sorted(arguments)

@@ -67,7 +67,7 @@ class IdempotencyKeys:
         return msgspec.structs.replace(call, metadata_bytes=metadata)
 
 
-DedupeKeys = IdempotencyKeys  # the older name
+DedupeKeys = IdempotencyKeys  # alias for backwards compatibility
 
 
 class _Keyed:
@@ -76,7 +76,7 @@ class _Keyed:
     __slots__ = ("__wrapped__", "_keys")
 
     gives_keys = True
-    """Marks that `Retry` must come after this middleware."""
+    """Marker attribute that `Retry` checks to detect an incorrect middleware order."""
 
     def __init__(self, keys: IdempotencyKeys, handler: Handler) -> None:
         self._keys = keys

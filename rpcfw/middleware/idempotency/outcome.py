@@ -1,4 +1,4 @@
-"""The stored outcome of a call, and the errors that are derived from it."""
+"""The result or error that is stored for an idempotency key, and helpers for creating such errors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 def unknown(method: MethodSpec, why: str) -> Outcome:
-    """Create the outcome for a call that may or may not have run."""
+    """Return an `Outcome` with an `ABORTED` error, for a call whose result is unknown."""
     return Outcome(error=unknown_outcome(method, why))
 
 
@@ -35,7 +35,10 @@ def unknown_outcome(method: MethodSpec, why: str) -> RpcError:
 
 
 def error_to_keep(method: MethodSpec, error: Exception) -> Exception:
-    """Return the error to store: a copy of an `RpcError` or declared error, otherwise an `UNKNOWN` error."""
+    """Convert a handler's exception to the error that is stored in the idempotency cache.
+
+    An `RpcError` or an exception that the method declares is copied. Any other exception becomes an `UNKNOWN` error.
+    """
     if isinstance(error, (RpcError, *method.raises)):
         return copy_of(error)
     message = f"{method.path} failed with {type(error).__name__}; the server's log has the traceback"

@@ -13,9 +13,9 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw.middleware.idempotency.outcome import Outcome, unknown
 
 MARGIN_S = 30.0
-"""Maximum transit time of a message. The keepalive closes any connection that is silent for longer."""
+"""Maximum network delay of a message, in seconds. Keepalive checks close connections that stall for longer."""
 _ENTRY_BYTES = 450
-"""Memory overhead of an entry, excluding its result."""
+"""Estimated memory overhead of one idempotency cache entry in bytes, excluding the stored result."""
 
 
 class IdempotencyStore(Protocol):
@@ -34,7 +34,7 @@ class IdempotencyStore(Protocol):
         ...
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
-        """Atomically claim a key, or return the outcome that is already stored for it.
+        """Return the stored outcome for an idempotency key, or atomically reserve the key if there is none.
 
         Args:
             key: The idempotency key.
@@ -52,9 +52,9 @@ class IdempotencyStore(Protocol):
         ...
 
     async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
-        """Store the outcome of a call claimed with `begin()`.
+        """Store the result or error of a call whose idempotency key was reserved with `begin()`.
 
-        If this raises, the error is logged and the outcome is lost.
+        If this method raises an exception, the exception is logged and the outcome is not stored.
         """
         ...
 
@@ -86,10 +86,13 @@ class MemoryIdempotencyStore:
         rng: random.Random | None = None,
     ) -> None:
         if not keep_s >= MARGIN_S:
-            raise ValueError(f"keep_s={keep_s!r} must be at least {MARGIN_S:g} to allow for delayed messages")
+            raise ValueError(
+                f"keep_s must be at least {MARGIN_S:g} seconds to allow for delayed messages, got {keep_s!r}"
+            )
         if max_entries < 2 or max_bytes < 2 * _ENTRY_BYTES:
             raise ValueError(
-                f"{max_entries=} must be at least 2, and {max_bytes=} must be at least {2 * _ENTRY_BYTES}"
+                f"max_entries must be at least 2 and max_bytes must be at least {2 * _ENTRY_BYTES}, "
+                f"got {max_entries=} and {max_bytes=}"
             )
         self.memory = f"{(rng or new_rng()).getrandbits(64):016x}"
         self._keep_s = keep_s
@@ -105,7 +108,7 @@ class MemoryIdempotencyStore:
         return len(self._ended.entries) + len(self._ended_repeats.entries)
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
-        """Claim a key and return `None`, or return its stored outcome. See `IdempotencyStore.begin`."""
+        """Return the stored outcome for an idempotency key, or reserve the key and return `None` if there is none."""
         now = asyncio.get_running_loop().time()
         repeats = self._ended_repeats
         for outcomes in (self._ended, repeats):
@@ -115,10 +118,12 @@ class MemoryIdempotencyStore:
         if known is not None:
             return known.outcome
         if key in self._running:
-            return unknown(method, "it is still running elsewhere")
+            return unknown(method, "another call with the same idempotency key is still running")
         if since is not None:
             if self._forgotten_at is not None and since <= self._forgotten_at:
-                return unknown(method, "its outcome may have been evicted; increase max_entries or keep_s")
+                return unknown(
+                    method, "the stored outcome may have been evicted; increase max_entries or keep_s"
+                )
             if len(repeats.entries) + self._running_repeats >= repeats.max_entries:
                 return unknown(method, "too many calls were retried recently; increase max_entries")
             self._running_repeats += 1
@@ -133,7 +138,7 @@ class MemoryIdempotencyStore:
         outcomes = self._ended_repeats if is_repeat else self._ended
         size = _ENTRY_BYTES + len(outcome.result)
         if size > (outcomes.max_bytes - outcomes.bytes if is_repeat else outcomes.max_bytes):
-            why = f"it ran, but its result of {len(outcome.result):,} bytes was not kept"
+            why = f"the call ran, but its result of {len(outcome.result):,} bytes was too large to store"
             outcome = msgspec.structs.replace(unknown(method, why), digest=outcome.digest)
             size = _ENTRY_BYTES
         outcomes.add(key, _Entry(now, begun_at, size, outcome))
@@ -141,7 +146,7 @@ class MemoryIdempotencyStore:
             self._forget_oldest(outcomes)
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
-        """Release an idempotency key claimed with `begin()`, so that a call that had no effect can run again."""
+        """Release an idempotency key that was reserved with `begin()`, without storing an outcome."""
         _, is_repeat = self._running.pop(key, (0.0, False))
         self._running_repeats -= is_repeat
 
@@ -185,5 +190,5 @@ class _Outcomes:
         return entry
 
 
-DedupeStore = IdempotencyStore  # the older name
-DedupeMemory = MemoryIdempotencyStore  # the older name
+DedupeStore = IdempotencyStore  # alias for backwards compatibility
+DedupeMemory = MemoryIdempotencyStore  # alias for backwards compatibility

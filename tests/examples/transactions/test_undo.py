@@ -1,4 +1,4 @@
-"""Undo records: whatever statements have changed is as it was, unless somebody else has changed it."""
+"""Undo records: changed rows are restored, unless another writer has modified them since."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def test_undoing_what_random_statements_did_is_identity() -> None:
     await database.close()
 
 
-async def test_rows_that_somebody_else_has_changed_are_not_overwritten() -> None:
+async def test_rows_changed_by_another_writer_are_not_overwritten() -> None:
     def play(tables: Tables) -> None:
         for name in ("ada", "ben"):
             tables.add("people", name=name, age=1 if name == "ada" else 2)

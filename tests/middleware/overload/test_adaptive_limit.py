@@ -221,7 +221,7 @@ async def test_when_the_loop_is_late_what_matters_less_is_refused_first() -> Non
     assert got == [{critical, normal, sheddable}, {critical, normal}, {critical}, set()]
     assert len(messages) == 6
     assert all(
-        "the event loop is late by" in message and "offload='thread'" in message for message in messages
+        "the event loop is lagging by" in message and "offload='thread'" in message for message in messages
     )
     lag.stop()
 

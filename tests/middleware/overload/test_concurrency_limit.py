@@ -41,7 +41,7 @@ async def test_those_of_a_higher_priority_are_served_first_and_take_the_place_of
             ]
         }
         error = await refusal_of(waiting.pop("late low"))
-        assert "higher priority" in error.message
+        assert "higher-priority call" in error.message
         scene.service.gate.set()
         await asyncio.gather(running, *waiting.values())
         assert scene.service.began == ["0", "high", "middle", "low"]
